@@ -1,76 +1,55 @@
-//! The child processes of an agent.
+//! The processes of an agent's instances: how they are started, adopted and stopped.
 //!
-//! One thread waits for each process, even if an earlier agent started it. A process that does not
-//! stop in time is killed.
+//! Each instance has three files in the directory `instances`: its configuration, its log, and a
+//! PID file while it runs. Instances outlive an agent that is killed or upgraded, and the next
+//! agent finds them by those files and adopts them.
+//!
+//! A [thread](super::watcher) waits for each process, and reports its exit to the agent. A process
+//! is stopped with SIGTERM, and killed if it has not exited after `stop_timeout`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, BufRead, BufReader};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::io;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_net::internals::Backoff;
 use outrigger_node::Error;
 use outrigger_node::internals::{Removal, remove_owned};
-use outrigger_replica::Identity;
+use outrigger_replica::{Identity, Replica};
 use outrigger_wal::ClusterId;
 use outrigger_wal::internals::disk::write_private;
 use rustix::process::{Pid, Signal};
-use tokio::sync::mpsc::UnboundedSender;
 
 use super::data_dirs::{DataDirs, Specs};
 use super::process::{self, Process};
-use super::{AgentEvent, instance_config, log_files, obstacles};
+use super::restart_schedule::RestartSchedule;
+use super::watcher::{ChildWatcher, watch_adopted};
+use super::{EventSender, INSTANCES_DIR, command, instance_config, log_files};
 use crate::agent::{AgentInput, ExitCause, InstanceSpec};
-use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
+use crate::catalog::tables::{Dbid, DesiredState};
 use crate::config::AgentConfig;
-use crate::daemon::exit_report::{self, ExitReport};
 use crate::daemon::own_directory;
 
-/// Pause before an instance that has exited is started again: the first one, and the longest.
-const MIN_START_PAUSE: Duration = Duration::from_secs(1);
-const MAX_START_PAUSE: Duration = Duration::from_secs(60);
-const START_BACKOFF: Backoff = Backoff::new(MIN_START_PAUSE, MAX_START_PAUSE);
 /// How often a stopping agent checks whether its instances have exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct ChildProcesses {
-    dir: PathBuf,
+    /// The agent's configuration, in the form in which its instances inherit it.
+    config: AgentConfig,
+    instances_dir: PathBuf,
     pub(super) data_dirs: DataDirs,
-    inherited: AgentConfig,
-    /// The program of instances with data; empty for this one.
-    program: Vec<String>,
-    stop_timeout: Duration,
+    pub(super) restarts: RestartSchedule,
     /// Whether the instances are killed when the agent exits.
     die_with_agent: bool,
     cluster: ClusterId,
-    events: UnboundedSender<AgentEvent>,
+    events: EventSender,
     running: BTreeMap<Dbid, RunningChild>,
     /// The specifications for which the configuration files were written.
-    configured: BTreeMap<Dbid, InstanceSpec>,
-    starts: BTreeMap<Dbid, Starts>,
+    configured: Specs,
     /// The instances for which a process of an earlier agent was looked for.
     searched: BTreeSet<Dbid>,
-}
-
-/// The starts of an instance that exits by itself.
-struct Starts {
-    last: Instant,
-    backoff: Backoff,
-    /// When the next one is due.
-    due: Option<Instant>,
-}
-
-impl Starts {
-    /// Plans the next start, and doubles the pause after it.
-    fn plan(&mut self, now: Instant) {
-        if now.duration_since(self.last) > MAX_START_PAUSE {
-            self.backoff.reset();
-        }
-        self.due = Some(now + self.backoff.next_delay());
-    }
 }
 
 struct RunningChild {
@@ -78,67 +57,26 @@ struct RunningChild {
     phase: ChildPhase,
 }
 
-impl RunningChild {
-    fn signal(&self, dbid: Dbid, signal: Signal) {
-        if let Err(error) = self.process.signal(signal) {
-            tracing::error!(
-                %dbid, pid = self.process.id(), signal = signal.as_raw(), %error,
-                "the agent may not signal the process of an instance; stop that process by hand"
-            );
-        }
-    }
-}
-
-/// How far the agent has gone to end a process.
+/// How far the agent has gone in stopping a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ChildPhase {
     Running,
-    /// It was told to stop.
-    Stopping {
-        since: Instant,
-    },
+    Stopping { since: Instant },
     Killed,
 }
 
-/// Returns the program of instances with data: the agent's choice, the cluster's, or this one.
-pub(super) fn instance_command(
-    of_agent: &[String],
-    of_cluster: &[String],
-) -> Result<Command, Error> {
-    match (of_agent.split_first(), of_cluster.split_first()) {
-        (Some((program, arguments)), _) => {
-            let mut command = Command::new(program);
-            command.args(arguments);
-            Ok(command)
-        }
-        (None, Some((program, arguments))) => {
-            let checked = crate::daemon::instance_program::check(program.as_ref(), arguments)?;
-            let mut command = Command::new(checked);
-            command.arg0(program);
-            Ok(command)
-        }
-        (None, None) => Ok(Command::new(own_program())),
-    }
-}
-
 impl ChildProcesses {
-    pub(super) fn new(
-        config: &AgentConfig,
-        die_with_agent: bool,
-        events: UnboundedSender<AgentEvent>,
-    ) -> Self {
+    pub(super) fn new(config: &AgentConfig, die_with_agent: bool, events: EventSender) -> Self {
         Self {
-            dir: config.data_dir.clone(),
+            config: instance_config::inherited(config),
+            instances_dir: config.data_dir.join(INSTANCES_DIR),
             data_dirs: DataDirs::new(config),
-            inherited: instance_config::inherited(config),
-            program: config.program.clone(),
-            stop_timeout: config.stop_timeout,
+            restarts: RestartSchedule::default(),
             die_with_agent,
             cluster: ClusterId::default(),
             events,
             running: BTreeMap::new(),
             configured: BTreeMap::new(),
-            starts: BTreeMap::new(),
             searched: BTreeSet::new(),
         }
     }
@@ -148,108 +86,17 @@ impl ChildProcesses {
         self.cluster = cluster;
     }
 
-    /// Finds the instances that an earlier agent started and that still run, and watches them.
-    /// Returns their process ids. It looks for each instance only once.
-    pub(super) fn adopt_running(
-        &mut self,
-        specs: &BTreeMap<Dbid, InstanceSpec>,
-    ) -> Vec<(Dbid, u32)> {
-        let mut found = Vec::new();
-        for (dbid, spec) in specs {
-            if !self.searched.insert(*dbid) {
-                continue;
-            }
-            let dbid = *dbid;
-            let Some(process) = Process::adopt(|| self.find_process(dbid)) else { continue };
-            if is_foreign(spec) {
-                continue;
-            }
-
-            let events = self.events.clone();
-            let watched = process.clone();
-            let is_watched = spawn_named(dbid, move || {
-                watched.wait();
-
-                let text =
-                    "it exited; how is unknown, because an earlier agent started it".to_owned();
-                let event = AgentInput::Exited { dbid, cause: ExitCause::Unobserved, text };
-                drop(events.send(AgentEvent::Agent(event)));
-            });
-            if is_watched {
-                found.push((dbid, process.id()));
-                self.running.insert(dbid, RunningChild { process, phase: ChildPhase::Running });
-            }
-        }
-
-        found
-    }
-
-    /// Rewrites the configuration files of running instances whose specification has changed. An
-    /// instance that has lost its coordinator reads the addresses there.
-    pub(super) fn configure(&mut self, specs: &BTreeMap<Dbid, InstanceSpec>) {
-        for (dbid, spec) in specs.iter().filter(|(dbid, _)| self.running.contains_key(*dbid)) {
-            if self.configured.get(dbid) == Some(spec) {
-                continue;
-            }
-
-            let directory = self.dir.join("instances");
-            match instance_config::write(&directory, *dbid, self.cluster, spec, &self.inherited) {
-                Ok(_) => {
-                    self.configured.insert(*dbid, spec.clone());
-                }
-                Err(error) => tracing::error!(
-                    %dbid,
-                    %error,
-                    "the configuration file of an instance cannot be written; it keeps its old \
-                     configuration"
-                ),
-            }
-        }
-    }
-
-    /// Plans the next start of an instance that has exited. The pause doubles while it exits soon.
-    pub(super) fn start_later(&mut self, dbid: Dbid) {
-        let now = Instant::now();
-        let first = Starts { last: now, backoff: START_BACKOFF, due: None };
-        self.starts.entry(dbid).or_insert(first).plan(now);
-    }
-
-    /// Returns the time until the next start.
-    pub(super) fn next_start(&self) -> Duration {
-        let due = self.starts.values().filter_map(|starts| starts.due).min();
-        due.map_or(MAX_START_PAUSE, |due| due.saturating_duration_since(Instant::now()))
-    }
-
-    /// Returns an instance whose pause is over.
-    pub(super) fn take_due_start(&mut self) -> Option<Dbid> {
-        let now = Instant::now();
-        for (dbid, starts) in &mut self.starts {
-            if starts.due.is_some_and(|due| due <= now) {
-                starts.due = None;
-                return Some(*dbid);
-            }
-        }
-        None
-    }
-
     /// Returns an instance that has a process, if there is one.
     pub(super) fn any_running(&self) -> Option<Dbid> {
         self.running.keys().next().copied()
     }
 
-    fn log_path(&self, dbid: Dbid) -> PathBuf {
-        self.dir.join("instances").join(format!("{dbid}.log"))
-    }
-
-    /// Starts a process and returns the event that tells the agent about it.
+    /// Starts a process, and returns the input that tells the agent how that went.
     pub(super) fn start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> AgentInput {
-        if let Some(starts) = self.starts.get_mut(&dbid) {
-            starts.last = Instant::now();
-            starts.due = None;
-        }
+        self.restarts.on_start(dbid);
 
         match self.try_start(dbid, spec, all) {
-            Ok(_) if matches!(spec.desired_state, DesiredState::Rebuild(_)) => {
+            Ok(_) if spec.is_rebuild() => {
                 AgentInput::RebuildProgress { dbid, done_bytes: 0, total_bytes: 0 }
             }
             Ok(pid) => AgentInput::Started { dbid, pid },
@@ -263,217 +110,187 @@ impl ChildProcesses {
         }
     }
 
-    /// Returns the command that brings an instance into its desired state.
-    fn command(&self, spec: &InstanceSpec, config: &Path) -> Result<Command, Error> {
-        let mut command = match spec.shard.0 {
-            0.. => instance_command(&self.program, &spec.program)?,
-            _ => Command::new(own_program()),
-        };
-
-        command.arg(match (spec.shard.0 < 0, spec.desired_state) {
-            (true, _) => "coordinator",
-            (false, DesiredState::Rebuild(_)) => "rebuild",
-            (false, _) => "instance",
-        });
-        command.arg("--config").arg(config);
-
-        let is_own_program = self.program.is_empty() && spec.program.is_empty();
-        let is_catalog = spec.shard.0 < 0;
-        match spec.desired_state {
-            DesiredState::New if is_own_program || is_catalog => {
-                command.env(crate::daemon::INIT_VARIABLE, "true");
-            }
-            DesiredState::New => {
-                command.arg("--init");
-            }
-            DesiredState::Rebuild(mode) => {
-                let from = spec.source.join(",");
-                command.args(["--from", &from, "--progress", "json"]);
-                if mode == Rebuild::RepairFirst {
-                    command.arg("--repair");
-                }
-                if let Some(rate) = spec.max_rate_bytes {
-                    command.args(["--max-rate", &rate.to_string()]);
-                }
-            }
-            _ => {}
-        }
-
-        exit_report::request(&mut command);
-        command.env_remove(super::NOTIFY_SOCKET);
-        crate::daemon::known_addresses::pass_on(&self.dir, &mut command);
-        if self.die_with_agent {
-            command.args(["--die-with", &std::process::id().to_string()]);
-        }
-
-        Ok(command)
-    }
-
+    /// Starts a process and returns its id.
     fn try_start(&mut self, dbid: Dbid, spec: &InstanceSpec, all: &Specs) -> Result<u32, Error> {
-        let data_dir = PathBuf::from(&spec.data_dir);
+        let data_dir = Path::new(&spec.data_dir);
         match spec.desired_state {
             // The process itself refuses a directory without its control file.
-            DesiredState::Up => self.data_dirs.check_permitted(&data_dir)?,
-            _ => self.data_dirs.check_new(spec.instance, &data_dir, all)?,
+            DesiredState::Up => self.data_dirs.check_permitted(data_dir)?,
+            _ => self.data_dirs.check_new(spec.instance, data_dir, all)?,
         }
 
-        let directory = self.dir.join("instances");
-        let config = instance_config::write(&directory, dbid, self.cluster, spec, &self.inherited)?;
-        self.configured.insert(dbid, spec.clone());
+        let config_file = self.write_config(dbid, spec)?;
+        let child = self.spawn(dbid, spec, &config_file)?;
 
-        let log = log_files::open(&self.log_path(dbid));
-        let mut command = self.command(spec, &config)?;
-        let program = PathBuf::from(command.get_program());
-        let failed = |cause| Error::file("cannot be started", &program, cause);
-
-        // Ctrl-C at a terminal is for the agent, which stops the instances cleanly.
-        let mut child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .process_group(0)
-            .spawn()
-            .map_err(failed)?;
-
-        // ORDER: the process is recorded before a thread can reap it, which frees its id.
+        // ORDER: the process is identified before its watcher can reap it, which frees its id.
         let pid = Pid::from_child(&child);
         let process = Process::of_child(pid);
         let pid_file = process::pid_file(pid);
 
-        let stdout = child.stdout.take();
-        let log_path = self.log_path(dbid);
-        let events = self.events.clone();
-        let rebuilds = matches!(spec.desired_state, DesiredState::Rebuild(_));
-        let is_watched = spawn_named(dbid, move || {
-            if let Some(error) = obstacles::full_disk(&data_dir) {
-                tracing::warn!(
+        let watcher = ChildWatcher {
+            dbid,
+            child,
+            is_rebuild: spec.is_rebuild(),
+            data_dir: data_dir.to_owned(),
+            log_file: self.log_path(dbid),
+            events: self.events.clone(),
+        };
+        if watcher.spawn().is_err() {
+            let cause = io::ErrorKind::Other.into();
+            return Err(Error::file("cannot be watched", &config_file, cause));
+        }
+
+        self.write_pid_file(dbid, &pid_file);
+        Ok(self.track(dbid, process))
+    }
+
+    fn spawn(&self, dbid: Dbid, spec: &InstanceSpec, config_file: &Path) -> Result<Child, Error> {
+        let log = log_files::open(&self.log_path(dbid));
+        let mut command = command::for_instance(&self.config, spec, config_file)?;
+        if self.die_with_agent {
+            command::die_with_agent(&mut command);
+        }
+
+        // The process gets a group of its own, because Ctrl-C at a terminal is for the agent, which
+        // then stops the instances cleanly.
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).process_group(0);
+        command.spawn().map_err(|cause| {
+            Error::file("cannot be started", command.get_program().as_ref(), cause)
+        })
+    }
+
+    /// Enters a process into the table, and returns its id.
+    fn track(&mut self, dbid: Dbid, process: Process) -> u32 {
+        let pid = process.id();
+        self.running.insert(dbid, RunningChild { process, phase: ChildPhase::Running });
+        pid
+    }
+
+    /// Rewrites the configuration files of running instances whose specification has changed. An
+    /// instance that has lost its coordinator reads the new addresses from there.
+    pub(super) fn update_configs(&mut self, specs: &Specs) {
+        for (&dbid, spec) in specs {
+            let is_outdated =
+                self.running.contains_key(&dbid) && self.configured.get(&dbid) != Some(spec);
+            if is_outdated && let Err(error) = self.write_config(dbid, spec) {
+                tracing::error!(
                     %dbid, %error,
-                    "an instance starts on a full disk; free some space, because its writes wait"
+                    "the configuration file of an instance cannot be written; it keeps its old \
+                     configuration"
                 );
             }
+        }
+    }
 
-            let mut report = None;
-            if let Some(stdout) = stdout {
-                for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                    if rebuilds && let Some(event) = progress(dbid, &line) {
-                        drop(events.send(AgentEvent::Agent(event)));
-                    } else {
-                        report = ExitReport::parse(&line).or(report);
-                    }
-                }
+    fn write_config(&mut self, dbid: Dbid, spec: &InstanceSpec) -> Result<PathBuf, Error> {
+        let path =
+            instance_config::write(&self.instances_dir, dbid, self.cluster, spec, &self.config)?;
+        self.configured.insert(dbid, spec.clone());
+        Ok(path)
+    }
+
+    /// Takes over the instances that an earlier agent has started and that still run, and returns
+    /// their process ids. Each instance is looked for only once, since any later process is this
+    /// agent's own.
+    pub(super) fn adopt_running(&mut self, specs: &Specs) -> Vec<(Dbid, u32)> {
+        let mut adopted = Vec::new();
+        for (&dbid, spec) in specs {
+            if self.searched.insert(dbid)
+                && let Some(pid) = self.adopt(dbid, spec)
+            {
+                adopted.push((dbid, pid));
             }
+        }
+        adopted
+    }
 
-            let event = explain_exit(dbid, child.wait(), report, &data_dir, &log_path);
-            drop(events.send(AgentEvent::Agent(event)));
-        });
+    fn adopt(&mut self, dbid: Dbid, spec: &InstanceSpec) -> Option<u32> {
+        let process = Process::adopt(|| self.find_process(dbid))?;
 
-        if !is_watched {
-            return Err(Error::file("cannot be watched", &config, io::ErrorKind::Other.into()));
+        // The process may be left over from an earlier cluster that used the same dbid.
+        if holds_other_instance(spec) {
+            return None;
         }
 
-        if let Err(error) = self.write_pid_file(dbid, &pid_file) {
-            tracing::warn!(
-                %dbid, %error,
-                "an instance runs without a PID file; check the agent's directory, or a restarted \
-                 agent cannot adopt it"
-            );
+        watch_adopted(dbid, process.clone(), self.events.clone()).ok()?;
+        Some(self.track(dbid, process))
+    }
+
+    /// Returns whether a process that an agent has started for an instance still runs. That proves
+    /// that the host has not been off since.
+    ///
+    /// A process without a PID file does not count, because an administrator may have started it
+    /// after a reboot. Nor does one that was killed and only waits to be reaped.
+    pub(super) fn has_live_process(&self, dbid: Dbid) -> bool {
+        self.read_pid(dbid).is_some_and(|pid| process::has_config(pid, &self.config_path(dbid)))
+    }
+
+    /// Returns the process of an instance, if it runs, even if its PID file is lost.
+    fn find_process(&self, dbid: Dbid) -> Option<Pid> {
+        self.read_pid(dbid).or_else(|| process::search(&self.config_path(dbid)))
+    }
+
+    /// Updates the table of processes from an input that is on its way to the agent.
+    pub(super) fn on_event(&mut self, input: &AgentInput) {
+        let AgentInput::Exited { dbid, cause, text } = input else { return };
+
+        let was_stopped =
+            self.running.remove(dbid).is_some_and(|child| child.phase != ChildPhase::Running);
+        if !was_stopped && *cause != ExitCause::Completed {
+            let log = self.log_path(*dbid);
+            tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
         }
 
-        let id = process.id();
-        self.running.insert(dbid, RunningChild { process, phase: ChildPhase::Running });
-        Ok(id)
+        // A file that remains does no harm, because it can name no other process.
+        drop(fs::remove_file(self.pid_path(*dbid)));
     }
 
     /// Tells a process to stop cleanly.
     pub(super) fn stop(&mut self, dbid: Dbid) {
-        if let Some(running) = self.running.get_mut(&dbid) {
-            if running.phase == ChildPhase::Running {
-                running.phase = ChildPhase::Stopping { since: Instant::now() };
-            }
-            running.signal(dbid, Signal::TERM);
-            // A process that was suspended with SIGSTOP could not exit otherwise.
-            running.signal(dbid, Signal::CONT);
+        if let Some(child) = self.running.get_mut(&dbid) {
+            child.stop(dbid);
         }
     }
 
-    /// Updates the table of processes from an event for the agent.
-    pub(super) fn on_event(&mut self, event: AgentInput) -> AgentInput {
-        if let AgentInput::Exited { dbid, cause, text } = &event {
-            let was_stopped =
-                self.running.remove(dbid).is_some_and(|child| child.phase != ChildPhase::Running);
-            if !was_stopped && *cause != ExitCause::Completed {
-                let log = self.log_path(*dbid);
-                tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
-            }
-
-            // A file that remains does no harm, because it can name no other process.
-            drop(fs::remove_file(self.pid_path(*dbid)));
-        }
-        event
-    }
-
-    /// Returns the time until the next process has to be killed.
-    pub(super) fn next_kill(&self) -> Duration {
-        let remaining = self.running.values().filter_map(|running| match running.phase {
-            ChildPhase::Stopping { since } => {
-                Some(self.stop_timeout.saturating_sub(since.elapsed()))
-            }
-            ChildPhase::Running | ChildPhase::Killed => None,
-        });
-        remaining.min().unwrap_or(Duration::from_secs(3600))
+    /// Returns the time until a process has to be killed, if any is stopping.
+    pub(super) fn time_until_next_kill(&self) -> Option<Duration> {
+        let longest = self.running.values().filter_map(RunningChild::stopping_for).max()?;
+        Some(self.config.stop_timeout.saturating_sub(longest))
     }
 
     /// Kills the processes that did not stop in time.
     pub(super) fn kill_overdue(&mut self) {
-        for (dbid, running) in &mut self.running {
-            if let ChildPhase::Stopping { since } = running.phase
-                && since.elapsed() >= self.stop_timeout
-            {
+        for (&dbid, child) in &mut self.running {
+            if child.stopping_for().is_some_and(|time| time >= self.config.stop_timeout) {
                 tracing::warn!(%dbid, "an instance did not stop in time; killing it");
-                running.phase = ChildPhase::Killed;
-                running.signal(*dbid, Signal::KILL);
+                child.phase = ChildPhase::Killed;
+                child.signal(dbid, Signal::KILL);
             }
         }
     }
 
     /// Stops all processes and waits until they have exited.
     pub(super) async fn stop_all(&mut self) {
-        let all: Vec<_> = self.running.keys().copied().collect();
-        for dbid in all {
-            self.stop(dbid);
+        for (&dbid, child) in &mut self.running {
+            child.stop(dbid);
         }
 
         let began = Instant::now();
-        while self.running.values().any(|running| !running.process.has_exited()) {
-            if began.elapsed() >= self.stop_timeout {
+        while self.running.values().any(|child| !child.process.has_exited()) {
+            if began.elapsed() >= self.config.stop_timeout {
                 self.kill_overdue();
             }
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
-    /// S11: a replica that was never admitted may hold the last copy of commits.
-    fn keep_other_generation(&self, dir: &Path, spec: &InstanceSpec) -> Result<(), Error> {
-        let InstanceSpec { shard, instance, log, segment_bytes, .. } = *spec;
-        let assigned = Identity { cluster: self.cluster, shard, instance, log, segment_bytes };
-        own_directory::set_other_generation_aside(dir, assigned)
-    }
-
-    /// Removes what provably belongs to an instance, and nothing else.
+    /// Removes the data of an instance, and returns the input that tells the agent how that went.
     pub(super) fn remove(&self, dbid: Dbid, spec: &InstanceSpec) -> AgentInput {
-        let dir = Path::new(&spec.data_dir);
-        let removal = match self.data_dirs.check_permitted(dir) {
-            Ok(()) => self
-                .keep_other_generation(dir, spec)
-                .and_then(|()| remove_owned(dir, spec.instance)),
-            Err(_) => Ok(Removal::OtherFilesRemain),
-        };
-
-        match removal {
+        match self.remove_data(spec) {
             Ok(Removal::Complete) => AgentInput::Removed { dbid },
             Ok(Removal::OtherFilesRemain) => {
                 tracing::warn!(
-                    %dbid, dir = %dir.display(),
+                    %dbid, dir = %spec.data_dir,
                     "the directory of a removed instance has files that are not provably its own, \
                      or lies outside `data_roots`; they were left alone"
                 );
@@ -490,214 +307,81 @@ impl ChildProcesses {
         }
     }
 
-    fn pid_path(&self, dbid: Dbid) -> PathBuf {
-        self.dir.join("instances").join(format!("{dbid}.pid"))
-    }
-
-    fn write_pid_file(&self, dbid: Dbid, text: &str) -> Result<(), Error> {
-        let path = self.pid_path(dbid);
-        write_private(&path, text).map_err(|cause| Error::file("cannot be written", &path, cause))
-    }
-
-    /// Returns whether a process that an agent has started for an instance still runs. That proves
-    /// that the host has not been off since.
-    ///
-    /// A process without a PID file does not count, because an administrator may have started it
-    /// after a reboot. Nor does one that was killed and only waits to be reaped.
-    pub(super) fn has_live_process(&self, dbid: Dbid) -> bool {
-        self.read_pid(dbid).is_some_and(|pid| process::has_config(pid, &self.config_path(dbid)))
-    }
-
-    fn config_path(&self, dbid: Dbid) -> PathBuf {
-        self.dir.join("instances").join(format!("{dbid}.toml"))
-    }
-
-    /// Returns the process of an instance, if it runs.
-    fn find_process(&self, dbid: Dbid) -> Option<Pid> {
-        self.read_pid(dbid).or_else(|| process::search(&self.config_path(dbid)))
-    }
-
-    /// Returns the process that was started for an instance, if it still runs.
-    fn read_pid(&self, dbid: Dbid) -> Option<Pid> {
-        process::named_in(&fs::read_to_string(self.pid_path(dbid)).ok()?)
-    }
-}
-
-/// Returns the program of this process. If an upgrade has replaced it, this is the new one.
-fn own_program() -> PathBuf {
-    const DELETED: &str = " (deleted)";
-    let running = PathBuf::from("/proc/self/exe");
-    let Ok(path) = fs::read_link(&running) else { return running };
-    let replaced = path.to_str().and_then(|path| path.strip_suffix(DELETED)).map(PathBuf::from);
-    // Without a new program, the old one can still be started through the running process.
-    replaced.unwrap_or(path).canonicalize().unwrap_or(running)
-}
-
-/// Returns the data directories that hold no instance that could start, and why.
-pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> BTreeMap<Dbid, String> {
-    let find_problem = |(dbid, spec): &(Dbid, InstanceSpec)| {
+    /// Removes what provably belongs to an instance, and nothing else.
+    fn remove_data(&self, spec: &InstanceSpec) -> Result<Removal, Error> {
         let dir = Path::new(&spec.data_dir);
-        let reason = match super::inspection::read_replica(dir).map(|control| control.identity) {
-            Ok(found) if found.instance == spec.instance => return None,
-            Ok(found) => format!("{} belongs to instance {}", dir.display(), found.instance),
-            Err(reason) => reason,
-        };
-        Some((*dbid, reason))
-    };
-    specs.iter().filter_map(find_problem).collect()
-}
+        if self.data_dirs.check_permitted(dir).is_err() {
+            return Ok(Removal::OtherFilesRemain);
+        }
 
-/// Returns whether the data directory holds another instance, as of an earlier cluster.
-fn is_foreign(spec: &InstanceSpec) -> bool {
-    let found = outrigger_replica::Replica::read_identity(Path::new(&spec.data_dir));
-    found.is_ok_and(|found| found.instance != spec.instance)
-}
-
-fn spawn_named(dbid: Dbid, work: impl FnOnce() + Send + 'static) -> bool {
-    std::thread::Builder::new().name(format!("watch-{dbid}")).spawn(work).is_ok()
-}
-
-/// Like [`exit_event`], but adds what the process could not report: an abort, or a problem with its
-/// directory that is no reason to rebuild its data.
-fn explain_exit(
-    dbid: Dbid,
-    status: io::Result<ExitStatus>,
-    mut report: Option<ExitReport>,
-    data_dir: &Path,
-    log_path: &Path,
-) -> AgentInput {
-    if let Some(report) = &mut report
-        && let Some(cause) = obstacles::missing_inodes(data_dir)
-    {
-        report.error = format!("{cause}: {}", report.error);
+        // S11: a replica of another generation is kept, because it may hold the last copy of commits.
+        let InstanceSpec { shard, instance, log, segment_bytes, .. } = *spec;
+        let assigned = Identity { cluster: self.cluster, shard, instance, log, segment_bytes };
+        own_directory::set_other_generation_aside(dir, assigned)?;
+        remove_owned(dir, instance)
     }
 
-    let has_aborted =
-        status.as_ref().is_ok_and(|status| status.signal() == Some(Signal::ABORT.as_raw()));
-    let mut event = exit_event(dbid, status, report);
-
-    if let AgentInput::Exited { cause, text, .. } = &mut event {
-        if has_aborted && let Some(reason) = obstacles::abort_message(log_path) {
-            *text = format!("it aborted: {reason}");
-        }
-        if *cause == ExitCause::Failed
-            && let Some(obstacle) = obstacles::find(data_dir)
-        {
-            *cause = ExitCause::Interrupted;
-            *text = obstacle.to_string();
-        }
-        if *cause == ExitCause::Failed && is_vacant(data_dir) {
-            *cause = ExitCause::NoData;
-            *text = format!(
-                "{} is missing or empty; mount its disk, or `outrigger recover` if that is lost",
-                data_dir.display()
+    fn write_pid_file(&self, dbid: Dbid, text: &str) {
+        let path = self.pid_path(dbid);
+        if let Err(cause) = write_private(&path, text) {
+            let error = Error::file("cannot be written", &path, cause);
+            tracing::warn!(
+                %dbid, %error,
+                "an instance runs without a PID file; check the agent's directory, or a restarted \
+                 agent cannot adopt it"
             );
         }
     }
 
-    event
-}
+    /// Returns the process that the PID file of an instance names, if it still exists.
+    fn read_pid(&self, dbid: Dbid) -> Option<Pid> {
+        process::named_in(&fs::read_to_string(self.pid_path(dbid)).ok()?)
+    }
 
-/// Returns whether no instance has ever written into a directory.
-fn is_vacant(dir: &Path) -> bool {
-    let entries = outrigger_node::internals::directory_entries(dir);
-    entries.is_ok_and(|entries| entries.iter().all(|entry| entry.file_name() == "lost+found"))
-}
+    fn pid_path(&self, dbid: Dbid) -> PathBuf {
+        self.instances_dir.join(format!("{dbid}.pid"))
+    }
 
-/// Describes the exit of a process by its exit status and its own report.
-fn exit_event(
-    dbid: Dbid,
-    status: io::Result<ExitStatus>,
-    report: Option<ExitReport>,
-) -> AgentInput {
-    let (cause, summary) = match status {
-        Ok(status) => match (status.code(), status.signal()) {
-            (Some(0), _) => (ExitCause::Completed, "it exited without an error".to_owned()),
-            (Some(130), _) => (ExitCause::Interrupted, "it was interrupted".to_owned()),
-            (Some(code), _) => (ExitCause::Failed, format!("it exited with code {code}")),
-            (None, Some(signal)) => (ExitCause::Interrupted, format!("signal {signal} ended it")),
-            (None, None) => (ExitCause::Failed, status.to_string()),
-        },
-        Err(error) => (ExitCause::Failed, format!("its exit status is not known: {error}")),
-    };
+    fn config_path(&self, dbid: Dbid) -> PathBuf {
+        self.instances_dir.join(format!("{dbid}.toml"))
+    }
 
-    match report {
-        Some(report) if cause == ExitCause::Failed => AgentInput::Exited {
-            dbid,
-            cause: report.cause(),
-            text: format!("{summary}: {}", report.error),
-        },
-        // Only the process itself can find its data unfit. It may not even have been loaded.
-        None if cause == ExitCause::Failed => {
-            let text =
-                format!("{summary} and gave no reason; see instances/{dbid}.log of its agent");
-            AgentInput::Exited { dbid, cause: ExitCause::Interrupted, text }
-        }
-        _ => AgentInput::Exited { dbid, cause, text: summary },
+    fn log_path(&self, dbid: Dbid) -> PathBuf {
+        self.instances_dir.join(format!("{dbid}.log"))
     }
 }
 
-/// Parses a progress line of a rebuild.
-fn progress(dbid: Dbid, line: &str) -> Option<AgentInput> {
-    let value: serde_json::Value = serde_json::from_str(line).ok()?;
-    let number = |key| value.get(key).and_then(serde_json::Value::as_u64);
-    let done_bytes = number("done_bytes")?;
-    let total_bytes = number("total_bytes")?;
-    Some(AgentInput::RebuildProgress { dbid, done_bytes, total_bytes })
-}
+impl RunningChild {
+    fn stop(&mut self, dbid: Dbid) {
+        if self.phase == ChildPhase::Running {
+            self.phase = ChildPhase::Stopping { since: Instant::now() };
+        }
+        self.signal(dbid, Signal::TERM);
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+        // A process that was suspended with SIGSTOP could not exit otherwise.
+        self.signal(dbid, Signal::CONT);
+    }
 
-    #[test]
-    fn a_rebuild_without_a_source_is_told_from_one_that_failed() {
-        let no_source = Error::peer("h1:6000", "no base backup", "down", "");
-        let taken_port = Error::peer("h1:6000", "cannot be bound", "in use", "free it")
-            .with_kind(outrigger_node::ErrorKind::InUse);
-        let corrupt = Error::new(outrigger_node::ErrorKind::InvalidData, "the store is corrupt");
-
-        for (error, expected) in [
-            (no_source, ExitCause::SourceUnavailable),
-            (taken_port, ExitCause::Interrupted),
-            (corrupt, ExitCause::Failed),
-        ] {
-            let line = serde_json::to_string(&ExitReport::of(&error)).unwrap();
-            let status = ExitStatus::from_raw(2 << 8);
-            let event = exit_event(Dbid(2), Ok(status), ExitReport::parse(&line));
-            let AgentInput::Exited { cause, text, .. } = event else { panic!("{event:?}") };
-            assert_eq!(cause, expected);
-            assert!(text.ends_with(&error.to_string()), "{text}");
+    /// Returns how long ago the process was told to stop, unless it has been killed since.
+    fn stopping_for(&self) -> Option<Duration> {
+        match self.phase {
+            ChildPhase::Stopping { since } => Some(since.elapsed()),
+            ChildPhase::Running | ChildPhase::Killed => None,
         }
     }
 
-    #[test]
-    fn the_pause_before_a_start_doubles_until_the_instance_has_run_for_a_while() {
-        let mut starts = Starts { last: Instant::now(), backoff: START_BACKOFF, due: None };
-        let pauses = [0, 0, 5, 0, 0, 0, 0, 0, 61, 0].map(|ran_seconds| {
-            let ended = starts.last + Duration::from_secs(ran_seconds);
-            starts.plan(ended);
-            starts.last = starts.due.unwrap();
-            (starts.last - ended).as_secs()
-        });
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60, 1, 2]);
+    fn signal(&self, dbid: Dbid, signal: Signal) {
+        if let Err(error) = self.process.signal(signal) {
+            tracing::error!(
+                %dbid, pid = self.process.id(), signal = signal.as_raw(), %error,
+                "the agent may not signal the process of an instance; stop that process by hand"
+            );
+        }
     }
+}
 
-    #[test]
-    fn a_killed_process_is_no_failure_of_its_replica() {
-        let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(9)), None);
-        assert!(
-            matches!(event, AgentInput::Exited { cause: ExitCause::Interrupted, .. }),
-            "{event:?}"
-        );
-    }
-
-    #[test]
-    fn a_missing_library_is_no_failure_of_the_replica() {
-        let event = exit_event(Dbid(2), Ok(ExitStatus::from_raw(127 << 8)), None);
-        assert!(
-            matches!(event, AgentInput::Exited { cause: ExitCause::Interrupted, .. }),
-            "{event:?}"
-        );
-    }
+/// Returns whether the data directory in a specification belongs to another instance.
+fn holds_other_instance(spec: &InstanceSpec) -> bool {
+    let found = Replica::read_identity(Path::new(&spec.data_dir));
+    found.is_ok_and(|found| found.instance != spec.instance)
 }

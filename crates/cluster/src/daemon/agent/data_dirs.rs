@@ -12,7 +12,7 @@ use outrigger_node::internals::{check_available, directory_owner};
 use outrigger_wal::InstanceId;
 
 use crate::agent::{InstanceSpec, NewDataDir};
-use crate::catalog::tables::{Dbid, DesiredState};
+use crate::catalog::tables::Dbid;
 use crate::config::AgentConfig;
 
 /// The specifications that an agent has.
@@ -64,26 +64,14 @@ impl DataDirs {
         specs: &Specs,
     ) -> Result<(), Error> {
         self.check_permitted(dir)?;
+
+        // A directory that the instance has marked as its own has passed these checks before.
         if directory_owner(dir) == Some(instance) {
             return Ok(());
         }
 
         self.check_separate(dir)?;
-        let resolved = resolve(dir)?;
-        for (dbid, spec) in specs {
-            let other = Path::new(&spec.data_dir);
-            if spec.instance == instance || spec.desired_state == DesiredState::Removed {
-                continue;
-            }
-
-            // A specification whose own directory is refused must not block everything below it.
-            if resolve(other).is_ok_and(|other| overlap(&resolved, &other))
-                && check_available(other, Some(spec.instance)).is_ok()
-            {
-                return Err(overlap_error(dir, other, &format!("the directory of dbid {dbid}")));
-            }
-        }
-
+        check_apart_from_others(instance, dir, specs)?;
         check_available(dir, Some(instance))
     }
 
@@ -112,15 +100,31 @@ impl DataDirs {
 
         for parent in resolved.ancestors().skip(1) {
             if let Some(owner) = directory_owner(parent) {
-                return Err(overlap_error(
-                    dir,
-                    parent,
-                    &format!("the directory of instance {owner}"),
-                ));
+                let what = format!("the directory of instance {owner}");
+                return Err(overlap_error(dir, parent, &what));
             }
         }
         Ok(())
     }
+}
+
+/// Checks that a directory does not overlap that of another instance of this agent, which may not
+/// have been created yet.
+fn check_apart_from_others(instance: InstanceId, dir: &Path, specs: &Specs) -> Result<(), Error> {
+    let resolved = resolve(dir)?;
+    for (dbid, spec) in specs {
+        if spec.instance == instance || spec.is_removed() {
+            continue;
+        }
+
+        // A specification whose own directory is refused must not block everything below it.
+        let other = Path::new(&spec.data_dir);
+        let overlaps = resolve(other).is_ok_and(|other| overlap(&resolved, &other));
+        if overlaps && check_available(other, Some(spec.instance)).is_ok() {
+            return Err(overlap_error(dir, other, &format!("the directory of dbid {dbid}")));
+        }
+    }
+    Ok(())
 }
 
 fn overlap(left: &Path, right: &Path) -> bool {
@@ -147,9 +151,10 @@ fn resolve(path: &Path) -> Result<PathBuf, Error> {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_node::internals::{OWNER_MARKER, write_owner_marker};
     use std::fs;
     use std::os::unix::fs::symlink;
+
+    use outrigger_node::internals::{OWNER_MARKER, write_owner_marker};
 
     use super::*;
 

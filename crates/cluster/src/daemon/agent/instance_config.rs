@@ -3,6 +3,7 @@
 //! Their contents follow from the coordinator's specification and the agent's own configuration.
 
 use std::fs;
+use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
@@ -20,14 +21,18 @@ use crate::config::settings::{
 use crate::config::{AgentConfig, InstanceConfig};
 use crate::placement::CATALOG;
 
-/// Returns the agent's configuration for its instances, which may have another working directory.
+/// Returns the agent's configuration as its instances inherit it. The paths of certificates are made
+/// absolute, because an instance may have another working directory.
 pub(super) fn inherited(config: &AgentConfig) -> AgentConfig {
-    let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
     AgentConfig {
-        tls: config.tls.as_ref().map(absolute),
-        metrics_tls: config.metrics_tls.as_ref().map(absolute),
+        tls: config.tls.as_deref().map(absolute),
+        metrics_tls: config.metrics_tls.as_deref().map(absolute),
         ..config.clone()
     }
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
 /// Writes the configuration file of an instance and returns its path.
@@ -39,9 +44,8 @@ pub(super) fn write(
     inherited: &AgentConfig,
 ) -> Result<PathBuf, Error> {
     let path = directory.join(format!("{dbid}.toml"));
-    let failed = |cause| Error::file("cannot be written", &path, cause);
     let keys = toml::to_string(&instance_config(cluster, spec, inherited))
-        .map_err(|error| failed(std::io::Error::other(error)))?;
+        .map_err(|error| write_error(&path, io::Error::other(error)))?;
     let text = format!("# Written by the agent at each start: changes are lost.\n{keys}");
 
     // An unchanged file is not rewritten, so that an instance can start on a full disk.
@@ -50,12 +54,19 @@ pub(super) fn write(
     }
 
     outrigger_node::internals::create_dir(directory)?;
-
-    // The file is replaced atomically, because a process that is starting may be reading it.
-    let new = directory.join(format!("{dbid}.toml.new"));
-    write_private(&new, text).map_err(failed)?;
-    replace(&new, &path).map_err(|fault| failed(std::io::Error::other(fault.to_string())))?;
+    replace_atomically(&path, text).map_err(|cause| write_error(&path, cause))?;
     Ok(path)
+}
+
+/// Replaces a file in one step, because a process that is starting may be reading it.
+fn replace_atomically(path: &Path, text: String) -> io::Result<()> {
+    let new = path.with_extension("toml.new");
+    write_private(&new, text)?;
+    replace(&new, path).map_err(|fault| io::Error::other(fault.to_string()))
+}
+
+fn write_error(path: &Path, cause: io::Error) -> Error {
+    Error::file("cannot be written", path, cause)
 }
 
 fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig) -> InstanceConfig {
@@ -92,16 +103,24 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
 /// then served without a restart, and a missing one does not keep the instance from starting. On
 /// loopback other hosts may use the same port, so the instance listens only on its own addresses.
 fn listen_addresses(addresses: &[String], both_families: &[&str]) -> Vec<String> {
-    let mut ips = addresses.iter().map(|address| split_address(address)?.0.parse::<IpAddr>().ok());
-    let is_shared = ips.clone().flatten().any(|ip| ip.is_loopback());
-    match addresses.first().and_then(|first| split_address(first)) {
-        Some((_, port)) if addresses.len() > 1 && !is_shared => {
-            let is_ipv4 = ips.all(|ip| ip.is_some_and(|ip| ip.is_ipv4()));
-            let wildcards = if is_ipv4 { &["0.0.0.0"] } else { both_families };
-            wildcards.iter().map(|wildcard| join_address(wildcard, port)).collect()
-        }
-        _ => addresses.to_vec(),
+    let Some((_, port)) = addresses.first().and_then(|first| split_address(first)) else {
+        return addresses.to_vec();
+    };
+    let ips: Vec<_> = addresses.iter().filter_map(|address| literal_ip(address)).collect();
+    if addresses.len() == 1 || ips.iter().any(IpAddr::is_loopback) {
+        return addresses.to_vec();
     }
+
+    // A name may resolve to an address of either family.
+    let is_only_ipv4 = ips.len() == addresses.len() && ips.iter().all(IpAddr::is_ipv4);
+    let wildcards = if is_only_ipv4 { &["0.0.0.0"] } else { both_families };
+    wildcards.iter().map(|wildcard| join_address(wildcard, port)).collect()
+}
+
+/// Returns the host of `host:port` if it is an IP address, and not a name.
+fn literal_ip(address: &str) -> Option<IpAddr> {
+    let (host, _) = split_address(address)?;
+    host.parse().ok()
 }
 
 /// Returns the wildcard addresses that together cover IPv4 and IPv6, as far as this host has them.
@@ -117,9 +136,10 @@ fn both_families() -> &'static [&'static str] {
 mod tests {
     use std::collections::BTreeMap;
 
+    use outrigger_wal::{InstanceId, LogId, ShardId};
+
     use super::*;
     use crate::catalog::tables::DesiredState;
-    use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
     fn inherited() -> AgentConfig {
         toml::from_str("data_dir = '/a'\nlisten = 'h:1'\ntls = '/etc/outrigger'").unwrap()

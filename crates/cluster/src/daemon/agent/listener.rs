@@ -1,10 +1,12 @@
-//! The agent's listener: the coordinator and administrators connect here.
+//! The agent's listener, to which coordinators, other agents and administrators connect.
 //!
-//! A connection that names another cluster or host is refused. One that leaves a name out may only
-//! discover who the agent is, unless the agent belongs to no cluster yet.
+//! A client first says which cluster and host it wants to reach. If it names others than the
+//! agent's, it is refused. If it leaves a name out, it may only find out who the agent is. An agent
+//! that belongs to no cluster yet accepts any names.
 //!
-//! The number of connections and of unread bytes is limited. An answer goes to the connection of
-//! its request, or nowhere.
+//! Requests that need nothing from the agent's loop are answered here. The others go into the
+//! loop's queue, and their answers go to the connection of the request, or nowhere if it has closed.
+//! The number of connections and of unread bytes is limited.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -20,10 +22,10 @@ use outrigger_node::{Certificates, Error, ErrorKind};
 use outrigger_replica::internals::voters::VoterRequest;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
-use tokio::sync::mpsc::UnboundedSender;
 
-use super::AgentEvent;
 use super::restores::Restores;
+use super::voter::PendingVote;
+use super::{AgentEvent, EventSender};
 use crate::agent::certificate::CertificateReport;
 use crate::agent::{
     AgentInput, AgentRequest, AgentResponse, AgentState, NetworkView, ResolvedAddress,
@@ -32,6 +34,7 @@ use crate::archive::restore::RestoreCall;
 use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
 use crate::client::machine_rpc::MachineRequest;
 use crate::config::AgentConfig;
+use crate::daemon::EVENT_TARGET;
 use crate::daemon::reserved_ports::ReservedPorts;
 
 /// A client with more unread bytes of answers is disconnected.
@@ -47,53 +50,90 @@ struct Shared {
     services: Services,
     connections: Mutex<BTreeMap<ConnectionId, ClientConnection>>,
     pending: Arc<Mutex<PendingRequests>>,
-    /// The agent's cluster and host; nil and empty until it is claimed.
-    names: Mutex<(ClusterId, String)>,
+    /// `None` until the agent is claimed.
+    names: Mutex<Option<OwnNames>>,
 }
 
-/// The requests that wait for the agent's step function, by the number that it knows them by.
+/// The requests that wait for the agent's step function, by their `op`.
 #[derive(Default)]
 struct PendingRequests {
     replies: BTreeMap<u64, Reply<AgentRequest>>,
     last_op: u64,
 }
 
+impl PendingRequests {
+    /// Keeps a reply until its response is known, and returns the `op` that identifies it.
+    fn insert(&mut self, reply: Reply<AgentRequest>) -> u64 {
+        self.last_op += 1;
+        self.replies.insert(self.last_op, reply);
+        self.last_op
+    }
+}
+
 #[derive(Clone)]
 struct ClientConnection {
     handle: ConnectionHandle,
-    /// The envelope of the answers and the names, once the client has greeted.
-    greeting: Option<(Envelope, Wanted)>,
+    /// `None` until the client has sent its `Hello`.
+    greeting: Option<Greeting>,
 }
 
-/// The names in a `Hello`; nil where it left one out.
+#[derive(Clone, Copy)]
+struct Greeting {
+    /// The envelope of the agent's answers.
+    envelope: Envelope,
+    wanted: WantedNames,
+}
+
+/// The names that a client has given in its `Hello`; nil where it left one out.
 #[derive(Clone, Copy, Default)]
-struct Wanted {
+struct WantedNames {
     cluster: ClusterId,
     agent: InstanceId,
 }
 
-impl Wanted {
-    /// Compares these names with those of the agent. An agent that is not claimed yet may become
-    /// whichever one is wanted.
-    fn check(self, cluster: ClusterId, host: &str) -> Result<Naming, (RefusalReason, String)> {
-        if cluster == ClusterId::default() {
-            return Ok(Naming::Instance);
+/// The names of an agent that belongs to a cluster.
+#[derive(Clone)]
+struct OwnNames {
+    cluster: ClusterId,
+    host: String,
+}
+
+struct Refusal {
+    reason: RefusalReason,
+    text: String,
+}
+
+impl OwnNames {
+    fn of(state: &AgentState) -> Option<Self> {
+        state.is_claimed().then(|| Self { cluster: state.cluster(), host: state.host.clone() })
+    }
+
+    /// Refuses a wrong name. Otherwise returns how much the client has named, which decides the
+    /// services that it may use.
+    fn check(&self, wanted: WantedNames) -> Result<Naming, Refusal> {
+        let names_cluster = wanted.cluster != ClusterId::default();
+        if names_cluster && !wanted.cluster.accepts(self.cluster) {
+            let mismatch = format!("not to cluster {}", wanted.cluster);
+            return Err(self.refusal(RefusalReason::WrongCluster, &mismatch));
         }
 
-        let has_cluster = self.cluster != ClusterId::default();
-        let has_agent = self.agent != InstanceId::default();
-        let (reason, fault) = match (has_cluster, has_agent) {
-            (true, _) if !self.cluster.accepts(cluster) => {
-                (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
-            }
-            (_, true) if self.agent != agent_id(host) => {
-                (RefusalReason::WrongInstance, "not as the host that was named".to_owned())
-            }
-            (true, true) => return Ok(Naming::Instance),
-            (true, false) => return Ok(Naming::Cluster),
-            (false, _) => return Ok(Naming::Nothing),
-        };
-        Err((reason, format!("this agent belongs to cluster {cluster} as host {host:?}, {fault}")))
+        let names_agent = wanted.agent != InstanceId::default();
+        if names_agent && wanted.agent != agent_id(&self.host) {
+            let mismatch = "not as the host that was named";
+            return Err(self.refusal(RefusalReason::WrongInstance, mismatch));
+        }
+
+        Ok(match (names_cluster, names_agent) {
+            (true, true) => Naming::Instance,
+            (true, false) => Naming::Cluster,
+            (false, _) => Naming::Nothing,
+        })
+    }
+
+    fn refusal(&self, reason: RefusalReason, mismatch: &str) -> Refusal {
+        let Self { cluster, host } = self;
+        let text = format!("this agent belongs to cluster {cluster} as host {host:?}, {mismatch}");
+        Refusal { reason, text }
     }
 }
 
@@ -106,13 +146,13 @@ impl AgentListener {
         config: &AgentConfig,
         state: &AgentState,
         certificates: &Certificates,
-        events: UnboundedSender<AgentEvent>,
+        events: EventSender,
     ) -> Result<Self, Error> {
         let addresses = &config.listen;
         let pending = Arc::default();
         let shared = Arc::new(Shared {
             services: services(config, certificates.clone(), events, Arc::clone(&pending)),
-            names: Mutex::new((state.cluster(), state.host.clone())),
+            names: Mutex::new(OwnNames::of(state)),
             connections: Mutex::default(),
             pending,
         });
@@ -148,7 +188,7 @@ impl AgentListener {
 
     /// Sets the names to which the agent answers.
     pub(super) fn set_names(&self, state: &AgentState) {
-        *self.shared.names.lock() = (state.cluster(), state.host.clone());
+        *self.shared.names.lock() = OwnNames::of(state);
     }
 
     /// Answers a request.
@@ -160,23 +200,23 @@ impl AgentListener {
     }
 }
 
-/// Returns the services of an agent. Sending an event fails only while the process exits.
+/// Returns the services of an agent. Those that may block run on other threads.
 fn services(
     config: &AgentConfig,
     certificates: Certificates,
-    events: UnboundedSender<AgentEvent>,
+    events: EventSender,
     pending: Arc<Mutex<PendingRequests>>,
 ) -> Services {
-    let votes = events.clone();
-    let machine = events.clone();
+    let vote_events = events.clone();
+    let machine_events = events.clone();
     let restores = Arc::new(Mutex::new(Restores::new(config)));
 
     outrigger_node::internals::serve_release(Services::default())
         .serve(move |request: VoterRequest, reply| {
-            drop(votes.send(AgentEvent::Vote(request, reply)))
+            vote_events.send(AgentEvent::Vote(PendingVote { request, reply }));
         })
         .serve(move |request: MachineRequest, reply| {
-            drop(machine.send(AgentEvent::Machine(request, reply)))
+            machine_events.send(AgentEvent::Machine(request, reply));
         })
         .serve(move |RestoreCall(job), reply| {
             let restores = Arc::clone(&restores);
@@ -191,8 +231,7 @@ fn services(
                 });
             }
             AgentRequest::LogEvent { text } => {
-                let text = truncated(&text, MAX_ROW_TEXT_BYTES).replace(char::is_control, " ");
-                tracing::warn!(target: crate::daemon::EVENT_TARGET, "{text}");
+                log_event(&text);
                 reply.send(&AgentResponse::Accepted { number: None });
             }
             AgentRequest::Certificate => {
@@ -200,10 +239,8 @@ fn services(
             }
             request => {
                 let mut pending = pending.lock();
-                pending.last_op += 1;
-                let op = pending.last_op;
-                pending.replies.insert(op, reply);
-                drop(events.send(AgentEvent::Agent(AgentInput::Request { op, request })));
+                let op = pending.insert(reply);
+                events.send_input(AgentInput::Request { op, request });
             }
         })
 }
@@ -213,12 +250,11 @@ impl Shared {
         match event {
             PeerEvent::Connected { outbox, .. } => {
                 let handle = ConnectionHandle::new(outbox);
-                self.connections
-                    .lock()
-                    .insert(handle.id(), ClientConnection { handle, greeting: None });
+                let connection = ClientConnection { handle, greeting: None };
+                self.connections.lock().insert(connection.handle.id(), connection);
             }
             PeerEvent::Frame { id, frame, .. } => {
-                self.on_message(id, frame.envelope, frame.message)
+                self.on_message(id, frame.envelope, frame.message);
             }
             PeerEvent::Closed { id, .. } => {
                 self.connections.lock().remove(&id);
@@ -230,61 +266,84 @@ impl Shared {
 
     fn on_message(&self, id: ConnectionId, envelope: Envelope, message: Message) {
         let Some(connection) = self.connections.lock().get(&id).cloned() else { return };
-        let ClientConnection { handle, greeting } = connection;
-        let refuse = |reason, text| {
-            handle.client(envelope, Role::Operator, Naming::Nothing).refuse(reason, text)
-        };
 
-        let wanted = match (greeting, &message) {
-            (Some((_, wanted)), _) => wanted,
-            (None, Message::Hello { to, .. }) => Wanted { cluster: envelope.cluster, agent: *to },
-            (None, _) => Wanted::default(),
+        if let Err(Refusal { reason, text }) = self.handle_message(&connection, envelope, message) {
+            connection
+                .handle
+                .client(envelope, Role::Operator, Naming::Nothing)
+                .refuse(reason, text);
+        }
+    }
+
+    fn handle_message(
+        &self,
+        connection: &ClientConnection,
+        envelope: Envelope,
+        message: Message,
+    ) -> Result<(), Refusal> {
+        let wanted = match (connection.greeting, &message) {
+            (Some(greeting), _) => greeting.wanted,
+            (None, Message::Hello { to, .. }) => {
+                WantedNames { cluster: envelope.cluster, agent: *to }
+            }
+            (None, _) => WantedNames::default(),
         };
 
         // Each message is checked, because an agent may be claimed while a connection is open.
-        let (cluster, host) = self.names.lock().clone();
-        let naming = match wanted.check(cluster, &host) {
-            Ok(naming) => naming,
-            Err((reason, text)) => return refuse(reason, text),
+        // Until then, it may still become whichever agent the client wants.
+        let own = self.names.lock().clone();
+        let naming = match &own {
+            Some(own) => own.check(wanted)?,
+            None => Naming::Instance,
         };
 
-        match (greeting, message) {
+        match (connection.greeting, message) {
             (None, Message::Hello { role: Role::Operator, .. }) => {
-                let (envelope, from) = if cluster == ClusterId::default() {
-                    (envelope, wanted.agent)
-                } else {
-                    (Envelope { cluster, ..envelope }, agent_id(&host))
-                };
-
-                let greeted =
-                    ClientConnection { handle: handle.clone(), greeting: Some((envelope, wanted)) };
-                self.connections.lock().insert(id, greeted);
-
-                handle.send(
-                    &envelope,
-                    &Message::Welcome {
-                        from,
-                        protocol: 1,
-                        capabilities: Capabilities::CURRENT,
-                        history: History::default(),
-                    },
-                );
-                handle.keep_alive(&envelope);
+                self.welcome(&connection.handle, Greeting { envelope, wanted }, own.as_ref());
             }
-            (Some((envelope, _)), Message::Request { op, service, body }) => {
-                let caller = handle.client(envelope, Role::Operator, naming);
+            (Some(greeting), Message::Request { op, service, body }) => {
+                let caller = connection.handle.client(greeting.envelope, Role::Operator, naming);
                 self.services.dispatch(&caller, op, service, body);
             }
             (Some(_), Message::Keepalive) => {}
             _ => {
                 let text = "an agent only answers administrators, and only after a Hello";
-                refuse(RefusalReason::UnexpectedMessage, text.to_owned());
+                let reason = RefusalReason::UnexpectedMessage;
+                return Err(Refusal { reason, text: text.to_owned() });
             }
         }
+        Ok(())
+    }
+
+    /// Answers a `Hello`. An agent without names of its own answers with those that were wanted.
+    fn welcome(&self, handle: &ConnectionHandle, mut greeting: Greeting, own: Option<&OwnNames>) {
+        let mut from = greeting.wanted.agent;
+        if let Some(own) = own {
+            greeting.envelope.cluster = own.cluster;
+            from = agent_id(&own.host);
+        }
+
+        let greeted = ClientConnection { handle: handle.clone(), greeting: Some(greeting) };
+        self.connections.lock().insert(handle.id(), greeted);
+
+        let welcome = Message::Welcome {
+            from,
+            protocol: 1,
+            capabilities: Capabilities::CURRENT,
+            history: History::default(),
+        };
+        handle.send(&greeting.envelope, &welcome);
+        handle.keep_alive(&greeting.envelope);
     }
 }
 
-/// Looks these names up. It blocks as long as the name service does.
+/// Logs an event of the cluster. The text is a peer's, so it must not be able to forge other lines.
+fn log_event(text: &str) {
+    let text = truncated(text, MAX_ROW_TEXT_BYTES).replace(char::is_control, " ");
+    tracing::warn!(target: EVENT_TARGET, "{text}");
+}
+
+/// Resolves these names on this host. This blocks as long as the name service does.
 fn survey(names: &[String]) -> NetworkView {
     let mut addresses = Vec::new();
     for name in names {
@@ -299,6 +358,7 @@ fn survey(names: &[String]) -> NetworkView {
     NetworkView { addresses, ephemeral_ports: ephemeral_ports() }
 }
 
+/// Returns the ports that the kernel chooses for outgoing connections.
 fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     let mut ports = text.split_whitespace().map(str::parse);

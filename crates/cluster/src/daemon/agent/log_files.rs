@@ -1,6 +1,7 @@
-//! The files with the output of instances: two for each, of a limited size.
+//! The log files of instances: two for each, of a limited size.
 //!
-//! A thread keeps the limits, because a large file takes long to copy and the agent answers votes.
+//! A separate thread enforces the limits, because a large file takes long to copy, and the agent
+//! must answer requests for its vote meanwhile.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -8,15 +9,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::SystemTime;
 
 use outrigger_node::Error;
 use outrigger_wal::internals::disk::private_options;
 
 use crate::catalog::tables::Dbid;
 
-/// Size at which a file is emptied. Its content goes to the second file.
+/// The size at which a log file is copied to the second file, and emptied.
 const MAX_BYTES: u64 = 64 << 20;
-/// Number of removed instances whose files stay, because they tell why the instances failed.
+/// How many removed instances keep their files, which may show why the instances failed.
 const MAX_REMOVED: usize = 8;
 
 /// Opens the file for a process. If that fails, as on a full disk, it shares the agent's output.
@@ -39,20 +41,15 @@ pub(super) struct LogLimiter(SyncSender<BTreeSet<Dbid>>);
 impl LogLimiter {
     pub(super) fn start(directory: PathBuf) -> Result<Self, Error> {
         let (requests, queue) = sync_channel(1);
-        let work = move || {
+        let thread = std::thread::Builder::new().name("log-files".to_owned()).spawn(move || {
             for present in queue {
                 limit_directory(&directory, &present);
             }
-        };
+        });
 
-        match std::thread::Builder::new().name("log-files".to_owned()).spawn(work) {
-            Ok(_) => Ok(Self(requests)),
-            Err(cause) => Err(Error::system(
-                "a thread cannot be started",
-                cause,
-                "check the limits of processes and memory",
-            )),
-        }
+        let advice = "check the limits of processes and memory";
+        thread.map_err(|cause| Error::system("a thread cannot be started", cause, advice))?;
+        Ok(Self(requests))
     }
 
     /// Asks for a check without waiting for it. `present` has the instances that are not removed.
@@ -62,13 +59,12 @@ impl LogLimiter {
     }
 }
 
+/// Limits the size of every log file, and the number of those that belong to removed instances.
 fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
     let mut removed = Vec::new();
     for file in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = file.path();
-        let name = file.file_name();
-        let dbid = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
-        let Some(dbid) = dbid.map(Dbid) else { continue };
+        let Some(dbid) = instance_of_log(&path) else { continue };
 
         if let Err(error) = limit_to(&path, MAX_BYTES) {
             tracing::warn!(
@@ -79,12 +75,13 @@ fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
         }
 
         if !present.contains(&dbid) {
-            removed.push((file.metadata().and_then(|file| file.modified()).ok(), path));
+            let modified = file.metadata().and_then(|file| file.modified()).ok();
+            removed.push(RemovedLog { modified, path });
         }
     }
 
     removed.sort();
-    for (_, path) in removed.iter().rev().skip(MAX_REMOVED) {
+    for RemovedLog { path, .. } in removed.iter().rev().skip(MAX_REMOVED) {
         for extension in ["toml", "log.1", "log"] {
             // Not every instance has all of these files.
             drop(fs::remove_file(path.with_extension(extension)));
@@ -92,7 +89,20 @@ fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
     }
 }
 
-/// Empties a file that is too large. A process appends to it, so the content moves, not the file.
+/// The log file of a removed instance. The oldest sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RemovedLog {
+    modified: Option<SystemTime>,
+    path: PathBuf,
+}
+
+/// Returns the instance whose current log file this is, if it is one.
+fn instance_of_log(path: &Path) -> Option<Dbid> {
+    let number = path.file_name()?.to_str()?.strip_suffix(".log")?;
+    number.parse().ok().map(Dbid)
+}
+
+/// Empties a file that is too large. It is copied and not renamed, because a process has it open.
 fn limit_to(path: &Path, max_bytes: u64) -> io::Result<()> {
     if !fs::metadata(path).is_ok_and(|file| file.len() > max_bytes) {
         return Ok(());

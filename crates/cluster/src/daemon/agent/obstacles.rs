@@ -1,6 +1,7 @@
-//! What keeps an instance from using its data directory, although the data may be sound.
+//! Finds out why an instance has failed, where the instance itself cannot tell.
 //!
-//! A failure with such a cause is no reason to replace the data.
+//! An *obstacle* keeps an instance from using its data directory although the data may be sound: a
+//! full disk, wrong permissions, or a read-only file system. It is no reason to replace the data.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -18,12 +19,12 @@ const MIN_FREE_INODES: u64 = 64;
 /// Enough of a log for the last message of a process, and a backtrace after it.
 const TAIL_BYTES: u64 = 8 << 10;
 
-/// Returns what an administrator has to correct, if anything.
+/// Returns an obstacle in a data directory, as an error that says what to correct.
 pub(super) fn find(dir: &Path) -> Option<Error> {
     // Other entries, such as `lost+found`, need not belong to the instance.
     let parts = ["control-0", "control-1", "wal", "store"].map(|part| dir.join(part));
     inaccessible(dir)
-        .or_else(|| parts.iter().find_map(|part| search(part)))
+        .or_else(|| parts.iter().find_map(|part| find_inaccessible(part)))
         .or_else(|| full_disk(dir))
 }
 
@@ -58,16 +59,23 @@ pub(super) fn abort_message(log: &Path) -> Option<String> {
     file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
 
     let tail = String::from_utf8_lossy(&tail);
-    let is_logged =
-        |line: &&str| line.starts_with(|first: char| first.is_ascii_digit() || first == '{');
 
     // The first line may be incomplete.
     let (_, whole_lines) = tail.split_once('\n')?;
     let lines = whole_lines.lines().rev().filter(|line| !line.is_empty());
-    lines.skip_while(is_logged).take_while(|line| !is_logged(line)).last().map(str::to_owned)
+
+    // The reason is the first line of the last run of such lines. A backtrace may follow it.
+    let last_run = lines.skip_while(|line| is_from_logger(line));
+    last_run.take_while(|line| !is_from_logger(line)).last().map(str::to_owned)
 }
 
-fn search(path: &Path) -> Option<Error> {
+/// Returns whether a line begins like those of the logger: with a date, or as a JSON object.
+fn is_from_logger(line: &str) -> bool {
+    line.starts_with(|first: char| first.is_ascii_digit() || first == '{')
+}
+
+/// Returns the first file or directory at or below `path` that the agent's user cannot use.
+fn find_inaccessible(path: &Path) -> Option<Error> {
     if let Some(error) = inaccessible(path) {
         return Some(error);
     }
@@ -75,7 +83,7 @@ fn search(path: &Path) -> Option<Error> {
     let entries = path.read_dir().ok()?.flatten();
     entries
         .filter(|entry| !is_volume_entry(&entry.file_name()))
-        .find_map(|entry| search(&entry.path()))
+        .find_map(|entry| find_inaccessible(&entry.path()))
 }
 
 fn inaccessible(path: &Path) -> Option<Error> {

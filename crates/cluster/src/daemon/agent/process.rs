@@ -22,8 +22,11 @@ use rustix::process::{
 
 /// The key of the real user id in a process's auxiliary vector: see getauxval(3).
 const AT_UID: usize = 11;
+/// The numbers of two fields of `/proc/PID/stat`: see proc_pid_stat(5).
+const STAT_STATE: usize = 3;
+const STAT_START_TIME: usize = 22;
 
-/// A process, which stays the same one when its id goes to another.
+/// A handle to a process. It never refers to another one, even after the process id is reused.
 #[derive(Clone)]
 pub(super) struct Process {
     pid: Pid,
@@ -71,7 +74,7 @@ impl Process {
                 poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&Timespec::default())) == Ok(1)
             }
             // `Z` is a zombie that waits to be reaped.
-            None => stat_field(self.pid, 3).is_none_or(|state| state == "Z"),
+            None => stat_field(self.pid, STAT_STATE).is_none_or(|state| state == "Z"),
         }
     }
 
@@ -96,10 +99,10 @@ pub(super) fn named_in(pid_file: &str) -> Option<Pid> {
     if start_time(pid)? == recorded { Some(pid) } else { None }
 }
 
-/// Returns when a process started. The kernel counts ticks since the boot, so both the process id
-/// and that time can repeat after a reboot.
+/// Returns when a process started, as ticks since the boot and the id of that boot. Without the
+/// latter, both the process id and the time could repeat after a reboot.
 fn start_time(pid: Pid) -> Option<String> {
-    let ticks = stat_field(pid, 22)?;
+    let ticks = stat_field(pid, STAT_START_TIME)?;
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{ticks} {}", boot.trim()))
 }
@@ -120,8 +123,10 @@ pub(super) fn has_config(pid: Pid, config: &Path) -> bool {
     arguments.windows(2).any(|pair| pair == [b"--config", config])
 }
 
-/// Neither of the two ids is enough. `sudo` keeps its caller's arguments and becomes root before it
-/// asks for a password, and in a user namespace everybody can have any id at the start.
+/// Returns whether a process runs as the agent's user, and also did so when it was started.
+///
+/// Neither is enough alone. `sudo` keeps its caller's arguments and becomes root before it asks for
+/// a password, and in a user namespace everybody can have any id at the start.
 fn is_of_this_user(pid: Pid) -> bool {
     let user = Some(getuid().as_raw());
     present_user(pid) == user && user_at_exec(pid) == user

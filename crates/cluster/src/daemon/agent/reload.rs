@@ -1,11 +1,15 @@
-//! The check of an agent's file, before a running agent exits to let a new one read it.
+//! Checks an agent's configuration file before a reload.
+//!
+//! In a reload, the running agent exits and a new one reads the file. If the new one refused the
+//! file, the host would be left without an agent.
 
 use std::fs;
+use std::path::Path;
 
 use outrigger_node::internals::check_exposure;
 use outrigger_node::{Certificates, Error, ProcessKind};
 
-use super::process;
+use super::{INSTANCES_DIR, process};
 use crate::config::{AgentConfig, InstanceConfig};
 use crate::daemon::known_addresses::KnownAddresses;
 use crate::daemon::port_holder;
@@ -15,9 +19,9 @@ use crate::daemon::reserved_ports::ReservedPorts;
 /// id `running`. It changes nothing.
 ///
 /// # Errors
-/// The new agent would refuse its directory, its certificate or an address. Or the configuration
-/// names another directory than the running agent's, so the new one would not know the instances.
-/// Or it names other certificates than those that a running instance uses.
+/// - The new agent would refuse its directory, its certificate or an address.
+/// - The configuration names another directory, so the new agent would not know the instances.
+/// - It names other certificates than those that a running instance uses.
 pub fn check_reload(config: &AgentConfig, running: u32) -> Result<(), Error> {
     let dir = &config.data_dir;
     if !port_holder::has_open(running, dir) {
@@ -38,17 +42,11 @@ pub fn check_reload(config: &AgentConfig, running: u32) -> Result<(), Error> {
     ReservedPorts::check_free_after(running, &config.listen)
 }
 
-/// An instance keeps the certificate directory with which it has started. Only the agent reports the
-/// state of its files, so a revocation in another directory would seem to have taken effect.
+/// Refuses a new certificate directory while an instance runs with the old one. Only the agent
+/// reports the state of its files, so a revocation would seem to have reached that instance.
 fn check_same_certificates(config: &AgentConfig) -> Result<(), Error> {
-    let files = fs::read_dir(config.data_dir.join("instances")).into_iter().flatten().flatten();
-    for path in files.map(|file| file.path()) {
-        let is_running = path.extension().is_some_and(|extension| extension == "pid")
-            && fs::read_to_string(&path).is_ok_and(|text| process::named_in(&text).is_some());
-        if !is_running {
-            continue;
-        }
-
+    let files = fs::read_dir(config.data_dir.join(INSTANCES_DIR)).into_iter().flatten().flatten();
+    for path in files.map(|file| file.path()).filter(|path| is_live_pid_file(path)) {
         let instance = InstanceConfig::read(&path.with_extension("toml"))?;
         if instance.agent.tls != config.tls {
             return Err(Error::path(
@@ -59,4 +57,10 @@ fn check_same_certificates(config: &AgentConfig) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// Returns whether this is the PID file of a process that still exists.
+fn is_live_pid_file(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "pid")
+        && fs::read_to_string(path).is_ok_and(|text| process::named_in(&text).is_some())
 }

@@ -1,46 +1,70 @@
-//! The voter of an agent.
+//! The host's vote in the election of a coordinator.
 //!
-//! An agent cannot tell whether it was rolled back to a disk snapshot. So at each start it asks the
-//! other voters, and adopts what they hold. Requests for its vote wait until then. The same
-//! answers tell a host that returns whether a generation was started without it (S11).
+//! An agent cannot tell whether it was rolled back to a disk snapshot, and has forgotten promises.
+//! So at each start it asks the other voters, and adopts what they hold. Requests for its vote wait
+//! until then. The same answers tell a host that returns whether a generation was started without
+//! it (S11).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_net::CodecError;
 use outrigger_net::internals::rpc::{Encoding, Reply, RpcClient};
 use outrigger_node::internals::{VoterHost, vote_slots};
 use outrigger_replica::internals::voters::{
     Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
 };
 use outrigger_replica::internals::{ConfigError, Rules};
-use tokio::sync::mpsc::UnboundedSender;
+use outrigger_wal::ClusterId;
 
-use super::AgentEvent;
-use crate::agent::{AgentRequest, AgentResponse, AgentState, is_plausible_epoch};
+use super::{AgentEvent, EventSender};
+use crate::agent::{AgentResponse, AgentState, is_plausible_epoch};
 use crate::client::agent_rpc::read_voters;
 
 /// How long the other voters are waited for. A host that is down must not stop the rest.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) type PendingVote = (VoterRequest, Reply<VoterRequest>);
+/// A candidate's request that has not been answered yet.
+pub(super) struct PendingVote {
+    pub(super) request: VoterRequest,
+    pub(super) reply: Reply<VoterRequest>,
+}
+
+/// Why an agent refuses a request to its voter.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum VoterError {
+    #[error("this agent has no vote")]
+    NoVote,
+    #[error("this agent gets no vote of a cluster that has not claimed it")]
+    OtherGeneration,
+    #[error("no elections lead from epoch {promised} to epoch {claimed}")]
+    ImplausibleEpoch { promised: u64, claimed: u64 },
+    #[error(transparent)]
+    File(#[from] ConfigError),
+    #[error(transparent)]
+    Encoding(#[from] CodecError),
+}
 
 pub(super) struct AgentVoter {
     dir: PathBuf,
+    /// `None` if the host has no vote, or cannot read it.
     voter: Option<VoterHost>,
-    /// The requests for a vote, while the other voters are asked.
+    /// The requests that wait for the voter to catch up; `None` once it has.
     waiting: Option<Vec<PendingVote>>,
 }
 
 impl AgentVoter {
-    /// Opens the voter, if there is one. It votes only after [`Self::ask_others`].
+    /// Opens the voter, if there is one. It votes only after [`Self::catch_up`].
     pub(super) fn open(dir: &Path) -> Self {
         let file = VoterFile::open(vote_slots(dir), Rules::all());
         match &file {
             Ok(_) => {}
             Err(ConfigError::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
-            Err(error) => tracing::error!(%error, "this agent cannot vote; it gets a new vote \
-                                                   once these files are removed"),
+            Err(error) => tracing::error!(
+                %error,
+                "this agent cannot vote; it gets a new vote once these files are removed"
+            ),
         }
 
         let waiting = file.is_ok().then(Vec::new);
@@ -51,50 +75,35 @@ impl AgentVoter {
         self.voter.as_ref().map(VoterHost::acceptor)
     }
 
-    /// Asks the other voters what they hold, after `delay`. [`AgentEvent::OtherVoters`] follows.
-    pub(super) fn ask_others(
+    /// Asks other hosts for their votes and generations, after `delay`. If this host has a vote,
+    /// [`AgentEvent::PeerAnswers`] follows.
+    pub(super) fn ask_peers(
         &self,
         agent: &AgentState,
         client: &RpcClient,
-        events: UnboundedSender<AgentEvent>,
+        events: EventSender,
         delay: Duration,
     ) {
         let Some(own) = self.acceptor() else { return };
-        let cluster = client.for_cluster(own.cluster().any_generation());
-        let others = agent.peers_to_ask(own);
+
+        // The peers that matter most are those that have entered a later generation.
+        let client = client.for_cluster(own.cluster().any_generation());
+        let peers = agent.peers_to_ask(own);
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
-            let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
-            // If the queue is closed, the process is exiting.
-            drop(events.send(AgentEvent::OtherVoters(others)));
+            let answers = read_voters(&client, peers, CATCH_UP_TIMEOUT).await;
+            events.send(AgentEvent::PeerAnswers(answers));
         });
     }
 
-    /// Durably assigns the voter of a copied machine to another cluster.
-    pub(super) fn set_cluster(
-        &mut self,
-        cluster: outrigger_wal::ClusterId,
-    ) -> Result<(), ConfigError> {
-        if self.voter.is_some() {
-            let mut file = VoterFile::open(vote_slots(&self.dir), Rules::all())?;
-            file.set_cluster(cluster)?;
-            self.voter = Some(VoterHost::new(file));
-        }
-        Ok(())
-    }
-
-    /// Returns whether a request is for the voter.
-    pub(super) const fn handles(request: &AgentRequest) -> bool {
-        matches!(request, AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter)
-    }
-
-    /// Adopts what the other voters hold. Returns the requests that have waited.
+    /// Adopts what the other voters hold. Returns the requests that have waited for this.
     pub(super) fn catch_up(&mut self, others: &[Acceptor]) -> Vec<PendingVote> {
         match self.voter.as_mut().map(|voter| voter.catch_up(others)) {
             Some(Ok(true)) => tracing::warn!(
                 "this agent was away or was restored from a disk snapshot; its vote has adopted \
                  what the other voters hold"
             ),
+            // The voter has logged the error itself.
             Some(Err(_)) => {}
             _ if others.is_empty() => {}
             _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),
@@ -102,47 +111,30 @@ impl AgentVoter {
         self.waiting.take().unwrap_or_default()
     }
 
-    /// Creates or reads the voter. Its state is durable when this returns.
-    pub(super) fn handle(&mut self, request: &AgentRequest, agent: &AgentState) -> AgentResponse {
-        let response = match request {
-            AgentRequest::CreateVoter { body } => self.create(body, agent),
-            _ => self.read(agent),
-        };
-        response.unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
-    }
-
-    /// Answers a candidate, unless it must wait. The voter's state is durable before the answer.
-    pub(super) fn answer(
-        &mut self,
-        request: VoterRequest,
-        reply: Reply<VoterRequest>,
-        agent: &AgentState,
-    ) {
-        match &mut self.waiting {
-            Some(waiting) => waiting.push((request, reply)),
-            None => {
-                reply.send(&self.vote(&request, agent).map_err(|error| error.to_string().into()))
-            }
+    /// Answers a candidate, unless the voter has yet to catch up. The voter's state is durable
+    /// before the answer is sent.
+    pub(super) fn answer(&mut self, vote: PendingVote, agent: &AgentState) {
+        if let Some(waiting) = &mut self.waiting {
+            return waiting.push(vote);
         }
+
+        let answer = self.vote(&vote.request, agent);
+        vote.reply.send(&answer.map_err(|error| error.to_string().into()));
     }
 
     fn vote(
         &mut self,
         request: &VoterRequest,
         agent: &AgentState,
-    ) -> Result<VoterReply, Box<dyn std::error::Error>> {
+    ) -> Result<VoterReply, VoterError> {
         let voter = self.voter.as_mut().filter(|voter| agent.may_vote(voter.acceptor()));
-        let voter = voter.ok_or("this agent has no vote")?;
-        let claimed = match &request.request {
-            PaxosRequest::Prepare { epoch } => epoch.number,
-            PaxosRequest::Accept { value } => value.config.epoch.number,
-            _ => 0,
-        };
+        let voter = voter.ok_or(VoterError::NoVote)?;
 
         let promised = voter.acceptor().promised().number;
-        if !is_plausible_epoch(promised, claimed) {
-            let text = format!("no elections lead from epoch {promised} to epoch {claimed}");
-            return Err(text.into());
+        if let Some(claimed) = claimed_epoch(&request.request)
+            && !is_plausible_epoch(promised, claimed)
+        {
+            return Err(VoterError::ImplausibleEpoch { promised, claimed });
         }
 
         let mut reply = voter.handle(request)?;
@@ -150,26 +142,51 @@ impl AgentVoter {
         Ok(reply)
     }
 
-    fn create(&mut self, body: &Bytes, agent: &AgentState) -> Response {
+    /// Creates the voter from its encoded first state. It is durable when this returns.
+    pub(super) fn create(
+        &mut self,
+        body: &Bytes,
+        agent: &AgentState,
+    ) -> Result<AgentResponse, VoterError> {
         let acceptor = Acceptor::decode(body)?;
         if !agent.may_vote(&acceptor) {
-            return Err("this agent gets no vote of a cluster that has not claimed it".into());
+            return Err(VoterError::OtherGeneration);
         }
 
-        if self.voter.as_ref().is_none_or(|voter| !agent.owns_vote(voter.acceptor())) {
-            let slots = vote_slots(&self.dir);
-            self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));
+        // A vote of this generation is never replaced, because its promises would be lost.
+        let has_vote = self.acceptor().is_some_and(|vote| agent.owns_vote(vote));
+        if !has_vote {
+            let file = VoterFile::create(vote_slots(&self.dir), acceptor, Rules::all())?;
+            self.voter = Some(VoterHost::new(file));
         }
         Ok(AgentResponse::Accepted { number: None })
     }
 
-    fn read(&self, agent: &AgentState) -> Response {
+    /// Reports the voter's state and the agent's generation.
+    pub(super) fn read(&self, agent: &AgentState) -> Result<AgentResponse, VoterError> {
         let body = match &self.voter {
             Some(voter) if !voter.has_failed() => Some(voter.acceptor().encode()?),
             _ => None,
         };
         Ok(AgentResponse::Voted { body, generation_state: agent.generation_state.clone() })
     }
+
+    /// Durably assigns the voter of a copied machine to another cluster.
+    pub(super) fn set_cluster(&mut self, cluster: ClusterId) -> Result<(), ConfigError> {
+        if self.voter.is_some() {
+            let mut file = VoterFile::open(vote_slots(&self.dir), Rules::all())?;
+            file.set_cluster(cluster)?;
+            self.voter = Some(VoterHost::new(file));
+        }
+        Ok(())
+    }
 }
 
-type Response = Result<AgentResponse, Box<dyn std::error::Error>>;
+/// Returns the epoch that the voter would promise if it granted this request.
+fn claimed_epoch(request: &PaxosRequest) -> Option<u64> {
+    match request {
+        PaxosRequest::Prepare { epoch } => Some(epoch.number),
+        PaxosRequest::Accept { value } => Some(value.config.epoch.number),
+        _ => None,
+    }
+}

@@ -1,4 +1,6 @@
-//! The removal of a stopped cluster from a host, after which its agent is like a new one.
+//! Removes a stopped cluster from a host, after which its agent is like a new one.
+//!
+//! The stages are ordered so that a wipe that was interrupted can simply be repeated.
 
 use std::path::Path;
 
@@ -20,45 +22,60 @@ impl AgentLoop {
 
         // ORDER: the instances are marked as down first, so that after an interruption none starts
         // on what is left.
+        self.mark_instances_down()?;
+
+        Restores::new(&self.config).discard()?;
+        let kept = self.remove_data_dirs()?;
+        self.remove_vote_and_addresses()?;
+
+        // ORDER: the state goes last, because a repeated request finds the directories in it.
+        self.replace_state(AgentState::default())?;
+        tracing::info!("an administrator has wiped this host; the agent is in no cluster now");
+        Ok(AgentResponse::Wiped { kept })
+    }
+
+    fn mark_instances_down(&mut self) -> Result<(), Error> {
         let mut state = self.agent.state().clone();
         for spec in state.specs.values_mut().filter(|spec| spec.desired_state.should_run()) {
             spec.desired_state = DesiredState::Down;
         }
-        self.save(&state)?;
-        self.agent = Agent::new(state);
+        self.replace_state(state)
+    }
 
-        Restores::new(&self.config).discard()?;
+    /// Removes what provably belongs to the instances, and returns the directories that remain.
+    fn remove_data_dirs(&self) -> Result<Vec<String>, Error> {
         let mut kept = Vec::new();
         for spec in self.agent.state().specs.values() {
-            let dir = Path::new(&spec.data_dir);
-
-            // An earlier instance may have had the same directory.
+            // An earlier instance may have had the same directory, and left this one's files alone.
             kept.retain(|earlier| *earlier != spec.data_dir);
-            if self.children.data_dirs.check_permitted(dir).is_err() {
-                kept.push(spec.data_dir.clone());
-                continue;
-            }
 
-            let removal = remove_owned(dir, spec.instance)?;
-            if removal == Removal::OtherFilesRemain {
+            let dir = Path::new(&spec.data_dir);
+            let is_permitted = self.children.data_dirs.check_permitted(dir).is_ok();
+            if !is_permitted || remove_owned(dir, spec.instance)? == Removal::OtherFilesRemain {
                 kept.push(spec.data_dir.clone());
             }
         }
+        Ok(kept)
+    }
 
+    fn remove_vote_and_addresses(&mut self) -> Result<(), Error> {
         let dir = &self.config.data_dir;
-        let new = AgentState::default();
         for path in vote_slots(dir).files().iter() {
             remove_entry(path)?;
         }
         remove_entry(&dir.join(machine::FILE_NAME))?;
         known_addresses::forget_retired(dir)?;
-        self.voter = AgentVoter::open(dir);
-        self.machine = Machine::open(dir, &self.config.listen, &new, self.client.clone())?;
 
-        // ORDER: the state goes last, because a repeated request finds the directories in it.
-        self.save(&new)?;
-        self.agent = Agent::new(new);
-        tracing::info!("an administrator has wiped this host; the agent is in no cluster now");
-        Ok(AgentResponse::Wiped { kept })
+        self.voter = AgentVoter::open(dir);
+        self.machine =
+            Machine::open(dir, &self.config.listen, &AgentState::default(), self.client.clone())?;
+        Ok(())
+    }
+
+    /// Saves a state, and continues with a new step function that has it.
+    fn replace_state(&mut self, state: AgentState) -> Result<(), Error> {
+        self.save(&state)?;
+        self.agent = Agent::new(state);
+        Ok(())
     }
 }
