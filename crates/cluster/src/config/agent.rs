@@ -1,4 +1,4 @@
-//! The configuration of an agent.
+//! The configuration file of an agent, which an administrator writes for each host.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub struct AgentConfig {
     #[serde(default)]
     pub data_roots: Vec<PathBuf>,
     /// How long an instance may take to stop before it is killed.
-    #[serde(default = "stop_timeout", with = "humantime_serde")]
+    #[serde(default = "default_stop_timeout", with = "humantime_serde")]
     pub stop_timeout: Duration,
     /// The certificate directory of the host; `None` for plaintext.
     #[serde(default)]
@@ -45,21 +45,22 @@ pub struct AgentConfig {
     #[serde(default)]
     pub metrics_hosts: Vec<String>,
     /// The log level or directives, also for its instances.
-    #[serde(default = "log")]
+    #[serde(default = "default_log")]
     pub log: String,
     /// The options of TCP sockets, also for its instances.
     #[serde(default)]
     pub tcp: TcpOptions,
-    /// The program that serves the shards with data, and its first arguments. Empty: this one.
+    /// The command that runs the segments, as a path and its first arguments. If there is none, the
+    /// cluster file decides.
     #[serde(default)]
     pub program: Vec<String>,
 }
 
-const fn stop_timeout() -> Duration {
+const fn default_stop_timeout() -> Duration {
     Duration::from_secs(30)
 }
 
-fn log() -> String {
+fn default_log() -> String {
     "info".to_owned()
 }
 
@@ -153,11 +154,14 @@ impl ConfigFile for AgentConfig {
     fn check(&self) -> Result<(), InvalidValue> {
         check_addresses("listen", &self.listen)?;
         if let Some(root) = self.data_roots.iter().find(|root| root.is_relative()) {
-            return Err(("data_roots", format!("{root:?} is not an absolute path")).into());
+            return Err(InvalidValue::new(
+                "data_roots",
+                format!("{root:?} is not an absolute path"),
+            ));
         }
 
         if self.stop_timeout < Duration::from_millis(100) {
-            return Err(("stop_timeout", "is shorter than 100ms".to_owned()).into());
+            return Err(InvalidValue::new("stop_timeout", "is shorter than 100ms"));
         }
         Ok(())
     }

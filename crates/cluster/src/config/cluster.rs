@@ -1,6 +1,11 @@
-//! The file of a cluster, from which `outrigger init` creates it.
+//! The cluster file, from which `outrigger init` creates a cluster.
+//!
+//! It has three kinds of keys: the hosts and directories, which become a request to the placement
+//! planner; the archive; and any of the [settings], which go into the catalog. [`ConfigFile::check`]
+//! validates them all before anything is created, so that an error can name its line.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,18 +13,23 @@ use std::time::Duration;
 use outrigger_archive::internals::ArchiveOptions;
 use outrigger_archive::{ArchiveError, Location};
 use outrigger_net::internals::{MAX_ADDRESSES, join_address};
-use outrigger_node::internals::settings::{Setting, archive_retention};
+use outrigger_node::internals::settings::{
+    Setting, archive_interval, archive_keep, archive_keep_snapshots, archive_options,
+    archive_retention,
+};
 use outrigger_wal::internals::format::{DEFAULT_SEGMENT_BYTES, is_segment_bytes};
 use serde::Deserialize;
 
 use super::keys::key;
 use super::settings::{self, ClusterSettings, CoordinatorFailover};
-use super::values::{check_addresses, check_range, one_or_more};
+use super::values::{check_addresses, one_or_more, port_of};
 use super::{ConfigFile, InvalidValue, Key};
 use crate::placement::{
-    CoordinatorPlacement, Directories, HostSpec, LayoutRequest, Mirroring, PlacementError, Ports,
-    plan,
+    CATALOG, CoordinatorPlacement, Directories, HostSpec, LayoutRequest, Mirroring, PlacementError,
+    Ports, plan,
 };
+
+const MAX_SEGMENTS_PER_HOST: u16 = 128;
 
 /// The configuration of a cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
@@ -38,24 +48,18 @@ pub struct ClusterConfig {
     #[serde(default)]
     mirror_data_dirs: Vec<String>,
     /// The size of log segments, in bytes.
-    #[serde(default = "segment_bytes")]
+    #[serde(default = "default_segment_bytes")]
     pub segment_bytes: u64,
     /// The program of the instances with data, as a list of one path; empty for our own.
     #[serde(default)]
     pub program: Vec<String>,
     archive: Option<String>,
     archive_key_file: Option<PathBuf>,
-    #[serde(
-        default = "outrigger_node::internals::settings::archive_interval",
-        with = "humantime_serde"
-    )]
+    #[serde(default = "archive_interval", with = "humantime_serde")]
     archive_interval: Duration,
-    #[serde(
-        default = "outrigger_node::internals::settings::archive_keep",
-        deserialize_with = "archive_retention"
-    )]
+    #[serde(default = "archive_keep", deserialize_with = "archive_retention")]
     archive_keep: Duration,
-    #[serde(default = "outrigger_node::internals::settings::archive_keep_snapshots")]
+    #[serde(default = "archive_keep_snapshots")]
     archive_keep_snapshots: usize,
     follow: Option<String>,
     follow_key_file: Option<PathBuf>,
@@ -81,7 +85,7 @@ pub struct HostConfig {
     rack: Option<String>,
     #[serde(default)]
     storage: Option<String>,
-    #[serde(default = "segments")]
+    #[serde(default = "default_segments")]
     segments: bool,
 }
 
@@ -89,7 +93,7 @@ pub struct HostConfig {
 #[serde(deny_unknown_fields)]
 struct CoordinatorSection {
     host: String,
-    #[serde(default = "coordinator_port")]
+    #[serde(default = "default_coordinator_port")]
     port: u16,
     data_dir: String,
 }
@@ -105,17 +109,29 @@ impl HostConfig {
     pub fn name(&self) -> &str {
         &self.name
     }
+
+    fn to_spec(&self) -> HostSpec {
+        HostSpec {
+            name: self.name.clone(),
+            addresses: self.addresses.clone(),
+            // All addresses have the same port, as checked.
+            agent_port: self.agent.first().and_then(|agent| port_of(agent)),
+            rack: self.rack.clone(),
+            storage: self.storage.clone(),
+            carries_segments: self.segments,
+        }
+    }
 }
 
-const fn coordinator_port() -> u16 {
+const fn default_coordinator_port() -> u16 {
     7000
 }
 
-const fn segment_bytes() -> u64 {
+const fn default_segment_bytes() -> u64 {
     DEFAULT_SEGMENT_BYTES
 }
 
-const fn segments() -> bool {
+const fn default_segments() -> bool {
     true
 }
 
@@ -139,26 +155,8 @@ impl ClusterConfig {
     /// Returns the settings that the first coordinator needs before there is a catalog.
     pub fn coordinator_settings(&self) -> BTreeMap<String, u64> {
         let mut values = self.settings();
-        values.retain(|name, _| settings::is_process_setting(crate::placement::CATALOG, name));
+        values.retain(|name, _| settings::is_process_setting(CATALOG, name));
         values
-    }
-
-    fn check_settings(&self) -> Result<(), InvalidValue> {
-        for (name, value) in &self.written_settings {
-            let setting = Setting::find(settings::settings_table(), name)
-                .map_err(|cause| (name, cause.to_string()))?;
-            setting.parse(&text_of(value)).map_err(|cause| (name, cause.to_string()))?;
-        }
-
-        let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
-            settings::listed_settings(&self.settings());
-        if coordinator_failover == CoordinatorFailover::Manual
-            && coordinator_takeover != ClusterSettings::default().coordinator_takeover
-        {
-            let cause = r#"has no effect without coordinator_failover = "automatic""#;
-            return Err(("coordinator_takeover", cause.to_owned()).into());
-        }
-        Ok(())
     }
 
     /// Returns the archive that the cluster writes.
@@ -168,11 +166,7 @@ impl ClusterConfig {
 
     /// Returns the options for writing that archive.
     pub fn archive_options(&self) -> ArchiveOptions {
-        outrigger_node::internals::settings::archive_options(
-            self.archive_interval,
-            self.archive_keep,
-            self.archive_keep_snapshots,
-        )
+        archive_options(self.archive_interval, self.archive_keep, self.archive_keep_snapshots)
     }
 
     /// Returns the archive that the cluster follows as a second site.
@@ -180,69 +174,28 @@ impl ClusterConfig {
         Some(Location { url: self.follow.clone()?, key_file: self.follow_key_file.clone() })
     }
 
-    fn check_archives(&self) -> Result<(), InvalidValue> {
-        let blame =
-            |key: &'static str| move |error: ArchiveError| (key, describe_archive_error(&error));
-        if let Some(location) = self.archive() {
-            location.check().map_err(blame("archive"))?;
-        }
-        if let Some(location) = self.follow() {
-            location.check().map_err(blame("follow"))?;
-        }
-
-        outrigger_node::internals::settings::archive_options(
-            self.archive_interval,
-            outrigger_node::internals::settings::archive_keep(),
-            1,
-        )
-        .check()
-        .map_err(blame("archive_interval"))?;
-        self.archive_options().check().map_err(blame("archive_keep"))?;
-
-        if self.follow.is_some() && !self.program.is_empty() {
-            return Err(
-                ("follow", "only the key-value server can follow an archive".to_owned()).into()
-            );
-        }
-        Ok(())
-    }
-
     /// Returns the addresses of the coordinator, and then those of the standby if there is one.
     pub fn catalog_addresses(&self) -> impl Iterator<Item = Vec<String>> {
-        let names = [&self.coordinator.host]
-            .into_iter()
-            .chain(self.standby.iter().map(|standby| &standby.host));
-        let hosts = names.filter_map(|name| self.hosts.iter().find(|host| host.name == *name));
-        hosts.map(|host| {
-            host.addresses
-                .iter()
-                .map(|address| join_address(address, self.coordinator.port))
-                .collect()
+        let standby_host = self.standby.as_ref().map(|standby| &standby.host);
+        let names = [&self.coordinator.host].into_iter().chain(standby_host);
+        let port = self.coordinator.port;
+        names.filter_map(|name| self.host(name)).map(move |host| {
+            host.addresses.iter().map(|address| join_address(address, port)).collect()
         })
     }
 
     /// Returns the request for the planner.
     pub fn layout_request(&self) -> LayoutRequest {
-        let host = |host: &HostConfig| HostSpec {
-            name: host.name.clone(),
-            addresses: host.addresses.clone(),
-            // All addresses have the same port, as checked.
-            agent_port: host.agent.first().and_then(|agent| port_of(agent)),
-            rack: host.rack.clone(),
-            storage: host.storage.clone(),
-            carries_segments: host.segments,
-        };
-
-        let CoordinatorSection { host: name, port, data_dir } = self.coordinator.clone();
+        let CoordinatorSection { host, port, data_dir } = self.coordinator.clone();
+        let standby = self.standby.clone();
         let settings: ClusterSettings = settings::listed_settings(&self.settings());
+
         LayoutRequest {
-            hosts: self.hosts.iter().map(host).collect(),
+            hosts: self.hosts.iter().map(HostConfig::to_spec).collect(),
             primaries_per_host: usize::from(self.segments_per_host),
             mirroring: settings.placement(),
-            coordinator: CoordinatorPlacement { host: name, data_dir },
-            standby: self
-                .standby
-                .clone()
+            coordinator: CoordinatorPlacement { host, data_dir },
+            standby: standby
                 .map(|StandbySection { host, data_dir }| CoordinatorPlacement { host, data_dir }),
             coordinator_port: port,
             ports: Ports { primaries: settings.port_base, mirrors: settings.mirror_port_base },
@@ -253,161 +206,247 @@ impl ClusterConfig {
         }
     }
 
-    fn check_hosts(&self) -> Result<(), InvalidValue> {
-        let mut agents = BTreeMap::new();
-        for (index, host) in self.hosts.iter().enumerate() {
-            let invalid =
-                |key: &str, cause| InvalidValue::from((format!("host[{index}].{key}"), cause));
-            check_addresses("agent", &host.agent).map_err(|(key, cause)| invalid(key, cause))?;
-            if host.agent.len() > MAX_ADDRESSES {
-                let cause = format!("{} addresses; use {MAX_ADDRESSES} at most", host.agent.len());
-                return Err(invalid("agent", cause));
-            }
+    fn host(&self, name: &str) -> Option<&HostConfig> {
+        self.hosts.iter().find(|host| host.name == name)
+    }
+}
 
-            for agent in &host.agent {
-                if let Some(other) = agents.insert(agent, &host.name) {
-                    let cause = format!("{agent} is already the agent of host {other}");
-                    return Err(invalid("agent", cause));
-                }
-            }
+impl ConfigFile for ClusterConfig {
+    fn keys() -> Vec<Key> {
+        let mut keys = layout_keys();
+        keys.extend(settings::settings_table().into_iter().map(Key::from));
+        keys
+    }
 
-            if host.agent.windows(2).any(|pair| port_of(&pair[0]) != port_of(&pair[1])) {
-                let cause = "all addresses of an agent must have the same port".to_owned();
-                return Err(invalid("agent", cause));
-            }
-
-            for address in &host.addresses {
-                check_name(address).map_err(|cause| invalid("addresses", cause))?;
-            }
-
-            for (key, label) in [("rack", &host.rack), ("storage", &host.storage)] {
-                if label.as_ref().is_some_and(String::is_empty) {
-                    return Err(invalid(
-                        key,
-                        "is empty; give it a name, or remove the key".to_owned(),
-                    ));
-                }
-            }
+    fn check(&self) -> Result<(), InvalidValue> {
+        if !is_name_or_ip(&self.name) {
+            return Err(InvalidValue::new("name", "use letters, digits, '.', '_' and '-'"));
         }
 
-        let known = |name: &str| self.hosts.iter().any(|host| host.name == name);
-        let unknown = |key: &str, name: &str| {
+        self.check_segments_per_host()?;
+        self.check_settings()?;
+        self.check_segment_bytes()?;
+        self.check_program()?;
+        self.check_archives()?;
+        self.check_data_dirs()?;
+        self.check_hosts()?;
+        self.check_catalog_hosts()?;
+        self.check_placement()
+    }
+}
+
+/// The stages of [`ConfigFile::check`].
+impl ClusterConfig {
+    fn check_segments_per_host(&self) -> Result<(), InvalidValue> {
+        let count = self.segments_per_host;
+        if !(1..=MAX_SEGMENTS_PER_HOST).contains(&count) {
+            let cause = format!("{count} is not between 1 and {MAX_SEGMENTS_PER_HOST}");
+            return Err(InvalidValue::new("segments_per_host", cause));
+        }
+        Ok(())
+    }
+
+    fn check_settings(&self) -> Result<(), InvalidValue> {
+        for (name, value) in &self.written_settings {
+            Setting::find(settings::settings_table(), name)
+                .and_then(|setting| setting.parse(&text_of(value)))
+                .map_err(|cause| InvalidValue::new(name, cause))?;
+        }
+
+        // Whoever sets this time expects an automatic failover, and would not get one.
+        let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
+            settings::listed_settings(&self.settings());
+        if coordinator_failover == CoordinatorFailover::Manual
+            && coordinator_takeover != ClusterSettings::default().coordinator_takeover
+        {
+            let cause = r#"has no effect without coordinator_failover = "automatic""#;
+            return Err(InvalidValue::new("coordinator_takeover", cause));
+        }
+        Ok(())
+    }
+
+    fn check_segment_bytes(&self) -> Result<(), InvalidValue> {
+        if !is_segment_bytes(self.segment_bytes) {
+            let cause = format!("{} is not a power of two from 1 MiB to 1 GiB", self.segment_bytes);
+            return Err(InvalidValue::new("segment_bytes", cause));
+        }
+        Ok(())
+    }
+
+    fn check_program(&self) -> Result<(), InvalidValue> {
+        let Some((path, arguments)) = self.program.split_first() else { return Ok(()) };
+
+        if Path::new(path).is_relative() {
+            return Err(InvalidValue::new("program", format!("{path:?} is not an absolute path")));
+        }
+        if !arguments.is_empty() {
+            let cause = "agents accept no arguments from a cluster; give them in `program` of \
+                         each agent's file";
+            return Err(InvalidValue::new("program", cause));
+        }
+        Ok(())
+    }
+
+    fn check_archives(&self) -> Result<(), InvalidValue> {
+        if let Some(location) = self.archive() {
+            location.check().map_err(|error| invalid_archive("archive", &error))?;
+        }
+        if let Some(location) = self.follow() {
+            location.check().map_err(|error| invalid_archive("follow", &error))?;
+        }
+
+        // The interval is first checked with a valid retention, so that an error names its own key.
+        let only_interval = archive_options(self.archive_interval, archive_keep(), 1);
+        only_interval.check().map_err(|error| invalid_archive("archive_interval", &error))?;
+        self.archive_options().check().map_err(|error| invalid_archive("archive_keep", &error))?;
+
+        if self.follow.is_some() && !self.program.is_empty() {
+            let cause = "only the key-value server can follow an archive";
+            return Err(InvalidValue::new("follow", cause));
+        }
+        Ok(())
+    }
+
+    fn check_data_dirs(&self) -> Result<(), InvalidValue> {
+        self.check_dir_count("data_dirs", &self.data_dirs)?;
+
+        if self.mirror_data_dirs.is_empty() && self.layout_request().mirroring == Mirroring::None {
+            return Ok(());
+        }
+        self.check_dir_count("mirror_data_dirs", &self.mirror_data_dirs)
+    }
+
+    /// Accepts one directory for all of a host's primaries or mirrors, or one for each.
+    fn check_dir_count(&self, key: &str, dirs: &[String]) -> Result<(), InvalidValue> {
+        let found = dirs.len();
+        let primaries = usize::from(self.segments_per_host);
+        if found != 1 && found != primaries {
+            let cause = format!(
+                "{found} directories; give one for all, or {primaries}, one for each primary"
+            );
+            return Err(InvalidValue::new(key, cause));
+        }
+        Ok(())
+    }
+
+    fn check_hosts(&self) -> Result<(), InvalidValue> {
+        let mut host_of_agent = BTreeMap::new();
+        for (index, host) in self.hosts.iter().enumerate() {
+            host.check_agent(&mut host_of_agent)
+                .and_then(|()| host.check_addresses_and_labels())
+                .map_err(|InvalidValue { key, cause }| invalid_host(index, &key, cause))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the coordinator and the standby are on hosts that the file lists.
+    fn check_catalog_hosts(&self) -> Result<(), InvalidValue> {
+        self.check_is_host("coordinator.host", &self.coordinator.host)?;
+        if let Some(standby) = &self.standby {
+            self.check_is_host("standby.host", &standby.host)?;
+        }
+        Ok(())
+    }
+
+    fn check_is_host(&self, key: &str, name: &str) -> Result<(), InvalidValue> {
+        if self.host(name).is_none() {
             let cause = format!(
                 "{name:?} is not the name of a [[host]]; add the host, or correct the name"
             );
-            InvalidValue::from((key, cause))
-        };
-        if !known(&self.coordinator.host) {
-            return Err(unknown("coordinator.host", &self.coordinator.host));
+            return Err(InvalidValue::new(key, cause));
         }
-
-        match &self.standby {
-            Some(standby) if !known(&standby.host) => Err(unknown("standby.host", &standby.host)),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Returns the key of a host that caused a planning error. Most errors concern the whole
-    /// layout, and have no key.
-    fn offending_key(&self, refusal: &PlacementError) -> Option<InvalidValue> {
-        let (name, key) = match refusal {
+    /// Reports the planner's errors that one host causes, so that they get a line. The other errors
+    /// concern the whole layout, and are left to the command that plans it.
+    fn check_placement(&self) -> Result<(), InvalidValue> {
+        let Err(error) = plan(&self.layout_request()) else { return Ok(()) };
+        let (name, key) = match &error {
             PlacementError::InvalidHostName { name } | PlacementError::DuplicateHost { name } => {
                 (name, "name")
             }
             PlacementError::NoAddress { host } => (host, "addresses"),
             PlacementError::DuplicateAddress { second, .. } => (second, "addresses"),
             PlacementError::NoRack { host } => (host, "name"),
-            _ => return None,
+            _ => return Ok(()),
         };
 
         // If two hosts have the same name, the later one is reported.
-        let index = self.hosts.iter().rposition(|host| host.name == *name)?;
-        Some((format!("host[{index}].{key}"), refusal.to_string()).into())
-    }
-
-    fn check_data_dirs(&self) -> Result<(), InvalidValue> {
-        let slots = usize::from(self.segments_per_host);
-        let check_count = |key: &'static str, found: usize| {
-            if found == 1 || found == slots {
-                return Ok(());
-            }
-            let cause =
-                format!("{found} directories; give one for all, or {slots}, one for each primary");
-            Err(InvalidValue::from((key, cause)))
-        };
-        check_count("data_dirs", self.data_dirs.len())?;
-
-        match self.mirror_data_dirs.len() {
-            0 if self.layout_request().mirroring == Mirroring::None => Ok(()),
-            found => check_count("mirror_data_dirs", found),
+        match self.hosts.iter().rposition(|host| host.name == *name) {
+            Some(index) => Err(invalid_host(index, key, &error)),
+            None => Ok(()),
         }
     }
 }
 
+impl HostConfig {
+    /// Checks the agent's addresses, and adds them to those of the earlier hosts.
+    fn check_agent<'a>(
+        &'a self,
+        host_of_agent: &mut BTreeMap<&'a str, &'a str>,
+    ) -> Result<(), InvalidValue> {
+        check_addresses("agent", &self.agent)?;
+        if self.agent.len() > MAX_ADDRESSES {
+            let cause = format!("{} addresses; use {MAX_ADDRESSES} at most", self.agent.len());
+            return Err(InvalidValue::new("agent", cause));
+        }
+
+        for address in &self.agent {
+            if let Some(other) = host_of_agent.insert(address, &self.name) {
+                let cause = format!("{address} is already the agent of host {other}");
+                return Err(InvalidValue::new("agent", cause));
+            }
+        }
+
+        if self.agent.windows(2).any(|pair| port_of(&pair[0]) != port_of(&pair[1])) {
+            let cause = "all addresses of an agent must have the same port";
+            return Err(InvalidValue::new("agent", cause));
+        }
+        Ok(())
+    }
+
+    fn check_addresses_and_labels(&self) -> Result<(), InvalidValue> {
+        if let Some(address) = self.addresses.iter().find(|address| !is_name_or_ip(address)) {
+            let cause = format!(
+                "{address:?} is not an address; use a host name or an IP address, without a port"
+            );
+            return Err(InvalidValue::new("addresses", cause));
+        }
+
+        for (key, label) in [("rack", &self.rack), ("storage", &self.storage)] {
+            if label.as_ref().is_some_and(String::is_empty) {
+                return Err(InvalidValue::new(key, "is empty; give it a name, or remove the key"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn invalid_host(index: usize, key: &str, cause: impl Display) -> InvalidValue {
+    InvalidValue::new(format!("host[{index}].{key}"), cause)
+}
+
+fn invalid_archive(key: &str, error: &ArchiveError) -> InvalidValue {
+    InvalidValue::new(key, describe_archive_error(error))
+}
+
+/// Returns a value as a setting's parser expects it: a string without its quotes.
 fn text_of(value: &toml::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn port_of(address: &str) -> Option<u16> {
-    address.rsplit_once(':').and_then(|(_, port)| port.parse().ok())
+/// Returns whether a text is a host name or an IP address, without a port.
+fn is_name_or_ip(text: &str) -> bool {
+    let is_name = !text.is_empty() && text.chars().all(is_name_character);
+    is_name || text.parse::<IpAddr>().is_ok()
 }
 
-/// Accepts an IP address or host name without a port.
-fn check_name(address: &str) -> Result<(), String> {
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || ".-_".contains(character);
-    let is_name = !address.is_empty() && address.chars().all(is_plain);
-    if is_name || address.parse::<IpAddr>().is_ok() {
-        Ok(())
-    } else {
-        Err(format!(
-            "{address:?} is not an address; use a host name or an IP address, without a \
-             port"
-        ))
-    }
+fn is_name_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || ".-_".contains(character)
 }
 
-impl ConfigFile for ClusterConfig {
-    fn keys() -> Vec<Key> {
-        layout_keys()
-            .into_iter()
-            .chain(settings::settings_table().into_iter().map(Key::from))
-            .collect()
-    }
-
-    fn check(&self) -> Result<(), InvalidValue> {
-        check_name(&self.name)
-            .map_err(|_| ("name", "use letters, digits, '.', '_' and '-'".to_owned()))?;
-        check_range("segments_per_host", u64::from(self.segments_per_host), 1, 128)?;
-        self.check_settings()?;
-
-        if !is_segment_bytes(self.segment_bytes) {
-            let cause = format!("{} is not a power of two from 1 MiB to 1 GiB", self.segment_bytes);
-            return Err(("segment_bytes", cause).into());
-        }
-        if let Some(path) = self.program.first()
-            && Path::new(path).is_relative()
-        {
-            return Err(("program", format!("{path:?} is not an absolute path")).into());
-        }
-        if self.program.len() > 1 {
-            let cause = "agents accept no arguments from a cluster; give them in `program` of \
-                         each agent's file";
-            return Err(("program", cause.to_owned()).into());
-        }
-
-        self.check_archives()?;
-        self.check_data_dirs()?;
-        self.check_hosts()?;
-
-        if let Err(refusal) = plan(&self.layout_request())
-            && let Some(invalid) = self.offending_key(&refusal)
-        {
-            return Err(invalid);
-        }
-        Ok(())
-    }
-}
-
+/// Describes the keys that are not settings.
 fn layout_keys() -> Vec<Key> {
     vec![
         key("name", "name", "", "the name of the cluster"),

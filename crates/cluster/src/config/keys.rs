@@ -36,15 +36,15 @@ impl From<Setting> for Key {
 
 /// Returns the description of the keys for a command's help.
 pub fn key_help(keys: &[Key]) -> String {
-    let lines = keys.iter().map(|Key { name, unit, default, meaning }| {
-        let default = if default.is_empty() {
-            "must be given".to_owned()
-        } else {
-            format!("default {default}")
-        };
-        format!("  {name} ({unit}; {default})\n      {meaning}\n")
-    });
-    format!("Keys of the configuration, in TOML:\n{}", lines.collect::<String>())
+    let entries: String = keys.iter().map(help_entry).collect();
+    format!("Keys of the configuration, in TOML:\n{entries}")
+}
+
+fn help_entry(key: &Key) -> String {
+    let Key { name, unit, default, meaning } = key;
+    let default =
+        if default.is_empty() { "must be given".to_owned() } else { format!("default {default}") };
+    format!("  {name} ({unit}; {default})\n      {meaning}\n")
 }
 
 /// A key in a file.
@@ -52,59 +52,87 @@ pub(super) struct FoundKey {
     /// Its name, with the tables that have it: `host.addresses`.
     pub(super) name: String,
     /// The same, with the index of the entry in each list of tables: `host[2].addresses`.
-    pub(super) path: String,
+    path: String,
     /// The line, counted from 1.
     pub(super) line: usize,
     /// The byte range of its value.
     value: Range<usize>,
 }
 
-/// Returns the keys of a file, by line. Keys in unknown tables are left out.
-pub(super) fn find_keys(text: &str, known: &[Key]) -> Result<Vec<FoundKey>, toml::de::Error> {
-    let mut all = Vec::new();
-    collect(DeTable::parse(text)?.get_ref(), "", "", text, known, &mut all);
-    all.sort_by_key(|found| found.line);
-    Ok(all)
-}
+/// The keys that a file has, in the order of their lines. They let an error name its key and line.
+pub(super) struct FileKeys(Vec<FoundKey>);
 
-fn collect(
-    table: &DeTable<'_>,
-    name_prefix: &str,
-    path_prefix: &str,
-    text: &str,
-    known: &[Key],
-    all: &mut Vec<FoundKey>,
-) {
-    for (key, value) in table {
-        let name = format!("{name_prefix}{}", key.get_ref());
-        let path = format!("{path_prefix}{}", key.get_ref());
-        let line = line_of(text, key.span().start);
-        let below = format!("{name}.");
+impl FileKeys {
+    /// Finds the keys in a text. Those inside unknown tables are left out.
+    pub(super) fn find(text: &str, known: &[Key]) -> Result<Self, toml::de::Error> {
+        let mut collector = KeyCollector { text, known, found: Vec::new() };
+        collector.add_table(DeTable::parse(text)?.get_ref(), "", "");
+        collector.found.sort_by_key(|found| found.line);
+        Ok(Self(collector.found))
+    }
 
-        if known.iter().any(|key| key.name.starts_with(&below)) {
-            match value.get_ref() {
-                DeValue::Table(table) => {
-                    collect(table, &below, &format!("{path}."), text, known, all);
-                }
-                DeValue::Array(entries) => {
-                    for (index, entry) in entries.iter().enumerate() {
-                        if let DeValue::Table(table) = entry.get_ref() {
-                            collect(table, &below, &format!("{path}[{index}]."), text, known, all);
-                        }
-                    }
-                }
-                _ => {}
-            }
-        }
+    /// Returns the key with a path such as `host[2].addresses`.
+    pub(super) fn get(&self, path: &str) -> Option<&FoundKey> {
+        self.0.iter().find(|found| found.path == path)
+    }
 
-        all.push(FoundKey { name, path, line, value: value.span() });
+    /// Returns the innermost key whose value contains the byte at `offset`.
+    pub(super) fn innermost_at(&self, offset: usize) -> Option<&FoundKey> {
+        let enclosing = self.0.iter().filter(|found| found.value.contains(&offset));
+        enclosing.min_by_key(|found| found.value.len())
+    }
+
+    pub(super) fn first_unknown(&self, known: &[Key]) -> Option<&FoundKey> {
+        self.0.iter().find(|found| !is_key(&found.name, known) && !is_table(&found.name, known))
     }
 }
 
-/// Returns the innermost key whose value contains the byte at `offset`.
-pub(super) fn innermost_at(found: &[FoundKey], offset: usize) -> Option<&FoundKey> {
-    let enclosing = found.iter().filter(|found| found.value.contains(&offset));
-    enclosing.min_by_key(|found| found.value.len())
+/// Walks the tables of a file.
+struct KeyCollector<'a> {
+    text: &'a str,
+    known: &'a [Key],
+    found: Vec<FoundKey>,
+}
+
+impl KeyCollector<'_> {
+    fn add_table(&mut self, table: &DeTable<'_>, name_prefix: &str, path_prefix: &str) {
+        for (key, value) in table {
+            let name = format!("{name_prefix}{}", key.get_ref());
+            let path = format!("{path_prefix}{}", key.get_ref());
+            if is_table(&name, self.known) {
+                self.add_nested(value.get_ref(), &name, &path);
+            }
+
+            let line = line_of(self.text, key.span().start);
+            self.found.push(FoundKey { name, path, line, value: value.span() });
+        }
+    }
+
+    /// Adds the keys inside a value, if it is a table or a list of tables.
+    fn add_nested(&mut self, value: &DeValue<'_>, name: &str, path: &str) {
+        let name_prefix = format!("{name}.");
+        match value {
+            DeValue::Table(table) => self.add_table(table, &name_prefix, &format!("{path}.")),
+            DeValue::Array(entries) => {
+                for (index, entry) in entries.iter().enumerate() {
+                    if let DeValue::Table(table) = entry.get_ref() {
+                        self.add_table(table, &name_prefix, &format!("{path}[{index}]."));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_key(name: &str, known: &[Key]) -> bool {
+    known.iter().any(|key| key.name == name)
+}
+
+/// Returns whether a table of this name has known keys.
+fn is_table(name: &str, known: &[Key]) -> bool {
+    let prefix = format!("{name}.");
+    known.iter().any(|key| key.name.starts_with(&prefix))
 }
 
 /// Returns the line of the byte at `offset`, counted from 1.
@@ -112,31 +140,21 @@ pub(super) fn line_of(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
-/// Fails on the first unknown key.
-pub(super) fn reject_unknown(found: &[FoundKey], known: &[Key]) -> Result<(), (usize, String)> {
-    let is_known = |name: &str| {
-        let rest = |key: &Key| key.name.strip_prefix(name);
-        known.iter().filter_map(rest).any(|rest| rest.is_empty() || rest.starts_with('.'))
-    };
-    let Some(unknown) = found.iter().find(|found| !is_known(&found.name)) else { return Ok(()) };
+/// Suggests the known key that is closest to an unknown one, or else lists the keys of its table.
+pub(super) fn suggest(unknown: &str, known: &[Key]) -> String {
+    let (table_prefix, name) =
+        unknown.rfind('.').map_or(("", unknown), |dot| unknown.split_at(dot + 1));
 
-    let (table, name) = split(&unknown.name);
-    // The names that are valid there: keys, and the first part of tables.
+    // The valid names in that table are its keys, and the tables inside it.
     let mut names: Vec<&str> = known
         .iter()
-        .filter_map(|key| key.name.strip_prefix(table))
+        .filter_map(|key| key.name.strip_prefix(table_prefix))
         .map(|rest| rest.split_once('.').map_or(rest, |(first, _)| first))
         .collect();
     names.dedup();
 
-    let hint = match closest(name, names.iter().copied()) {
-        Some(closest) => format!("did you mean {table}{closest}?"),
+    match closest(name, names.iter().copied()) {
+        Some(closest) => format!("did you mean {table_prefix}{closest}?"),
         None => format!("the keys are {}", names.join(", ")),
-    };
-    Err((unknown.line, format!("unknown key {}; {hint}", unknown.name)))
-}
-
-/// Splits a name into its tables, with the last dot, and its last part.
-fn split(name: &str) -> (&str, &str) {
-    name.rfind('.').map_or(("", name), |dot| name.split_at(dot + 1))
+    }
 }

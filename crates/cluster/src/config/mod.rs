@@ -12,12 +12,15 @@ pub(crate) mod settings;
 mod tests;
 mod values;
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
 use outrigger_node::Error;
 use serde::de::DeserializeOwned;
+
+use self::keys::FileKeys;
 
 pub use agent::AgentConfig;
 pub use cluster::{ClusterConfig, describe_archive_error};
@@ -34,16 +37,17 @@ pub trait ConfigFile: DeserializeOwned {
     fn check(&self) -> Result<(), InvalidValue>;
 }
 
+/// A value that has the right type, but is not allowed.
 pub struct InvalidValue {
-    /// The key; in a list of tables with the index of the entry: `host[2].addresses`.
+    /// The key. In a list of tables it includes the index of the entry: `host[2].addresses`.
     key: String,
-    /// The problem, with the expected value.
+    /// What is wrong, and what is expected.
     cause: String,
 }
 
-impl<K: Into<String>> From<(K, String)> for InvalidValue {
-    fn from((key, cause): (K, String)) -> Self {
-        Self { key: key.into(), cause }
+impl InvalidValue {
+    fn new(key: impl Into<String>, cause: impl Display) -> Self {
+        Self { key: key.into(), cause: cause.to_string() }
     }
 }
 
@@ -59,42 +63,45 @@ pub fn read_config<C: ConfigFile>(path: &Path) -> Result<C, Error> {
 }
 
 fn read_text(path: &Path) -> Result<String, Error> {
-    let unreadable = |cause| Error::file("cannot be read", path, cause);
     let mut text = String::new();
-    let file = File::open(path).map_err(unreadable)?;
-    file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(unreadable)?;
+    File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text))
+        .map_err(|cause| Error::file("cannot be read", path, cause))?;
 
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(Error::path(
-            path,
-            "is larger than 1 MiB",
-            "check that it is a configuration file",
-        ));
+        let advice = "check that it is a configuration file";
+        return Err(Error::path(path, "is larger than 1 MiB", advice));
     }
     Ok(text)
 }
 
-fn line_of(text: &str, error: &toml::de::Error) -> usize {
-    error.span().map_or(0, |span| keys::line_of(text, span.start))
-}
-
+/// Checks the syntax, the keys, the types and the values in turn, and reports the first error.
 fn parse<C: ConfigFile>(path: &Path, text: &str) -> Result<C, Error> {
-    let error_at = |line, cause| Error::config(path, line, cause);
     let known = C::keys();
-    let found = keys::find_keys(text, &known)
-        .map_err(|error| error_at(line_of(text, &error), error.message().to_owned()))?;
-    keys::reject_unknown(&found, &known).map_err(|(line, cause)| error_at(line, cause))?;
+    let found = FileKeys::find(text, &known)
+        .map_err(|error| Error::config(path, line_of(text, &error), error.message()))?;
+
+    if let Some(unknown) = found.first_unknown(&known) {
+        let hint = keys::suggest(&unknown.name, &known);
+        let cause = format!("unknown key {}; {hint}", unknown.name);
+        return Err(Error::config(path, unknown.line, cause));
+    }
 
     let config: C = toml::from_str(text).map_err(|error| {
-        let enclosing = error.span().and_then(|span| keys::innermost_at(&found, span.start));
+        // The parser's message does not say which key has the wrong type.
+        let enclosing = error.span().and_then(|span| found.innermost_at(span.start));
         let key = enclosing.map_or_else(String::new, |key| format!("{}: ", key.name));
-        error_at(line_of(text, &error), format!("{key}{}", error.message()))
+        Error::config(path, line_of(text, &error), format!("{key}{}", error.message()))
     })?;
 
-    config.check().map_err(|InvalidValue { key, cause }| {
-        let place = found.iter().find(|found| found.path == key);
-        let (line, name) = place.map_or((0, &key), |found| (found.line, &found.name));
-        error_at(line, format!("{name}: {cause}"))
+    config.check().map_err(|InvalidValue { key, cause }| match found.get(&key) {
+        Some(found) => Error::config(path, found.line, format!("{}: {cause}", found.name)),
+        // The file leaves the key out, and its default is not allowed here.
+        None => Error::config(path, Error::NO_LINE, format!("{key}: {cause}")),
     })?;
     Ok(config)
+}
+
+fn line_of(text: &str, error: &toml::de::Error) -> usize {
+    error.span().map_or(Error::NO_LINE, |span| keys::line_of(text, span.start))
 }

@@ -1,4 +1,7 @@
 //! The settings that a cluster keeps in its catalog: its own, and those of every replica.
+//!
+//! The catalog stores each value as a number under its name. The comments on the fields below are
+//! also the descriptions that administrators see, in the help and in `docs/operating/settings.md`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -8,6 +11,7 @@ use outrigger_node::internals::settings::{
     DAY, Setting, SettingError, SettingValue, Settings, millis,
 };
 use outrigger_node::{ReplicaSettings, setting_words};
+use outrigger_replica::internals::Denial;
 use outrigger_wal::ShardId;
 
 use crate::catalog::CatalogState;
@@ -214,7 +218,7 @@ pub fn listed_settings<S: Settings>(values: &BTreeMap<String, u64>) -> S {
     S::from_numbers(|name| values.get(name).copied())
 }
 
-/// Returns a number that the coordinator has noted among the settings, or 0.
+/// Returns [`RESTORED_SHARDS`] or [`RESTORED_EPOCH`], which are 0 unless the cluster was restored.
 pub(crate) fn mark(state: &CatalogState, name: &str) -> u64 {
     state.settings.get(name).copied().unwrap_or(0)
 }
@@ -232,9 +236,9 @@ pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
 }
 
 /// Refuses an unknown name, and a value that is out of range.
-pub(crate) fn check(name: &str, number: u64) -> Result<(), String> {
+pub(crate) fn check(name: &str, number: u64) -> Result<(), Denial> {
     let setting = Setting::find(settings_table(), name).map_err(|error| error.to_string())?;
-    setting.check(number).map_err(|cause| format!("{name}: {cause}"))
+    setting.check(number).map_err(|cause| format!("{name}: {cause}").into())
 }
 
 #[cfg(test)]

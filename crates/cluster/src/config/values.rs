@@ -1,42 +1,26 @@
-//! Values that several files have: addresses, ranges, and lists that accept a single value.
+//! Values that several files have: addresses, and lists that also accept a single value.
 
 use serde::{Deserialize, Deserializer};
 
-/// Accepts `host:port`.
-pub(super) fn check_address(
-    key: &'static str,
-    address: &str,
-) -> Result<(), (&'static str, String)> {
-    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-    match port.map(|(_, port)| port.parse::<u16>()) {
-        Some(Ok(_)) => Ok(()),
-        _ => Err((key, format!("{address:?} is not host:port, as in \"127.0.0.1:7001\""))),
-    }
-}
+use super::InvalidValue;
 
 /// Accepts a list of `host:port` that is not empty.
-pub(super) fn check_addresses(
-    key: &'static str,
-    addresses: &[String],
-) -> Result<(), (&'static str, String)> {
+pub(super) fn check_addresses(key: &str, addresses: &[String]) -> Result<(), InvalidValue> {
     if addresses.is_empty() {
-        return Err((key, "no address is given".to_owned()));
+        return Err(InvalidValue::new(key, "no address is given"));
     }
-    addresses.iter().try_for_each(|address| check_address(key, address))
+
+    if let Some(address) = addresses.iter().find(|address| port_of(address).is_none()) {
+        let cause = format!("{address:?} is not host:port, as in \"127.0.0.1:7001\"");
+        return Err(InvalidValue::new(key, cause));
+    }
+    Ok(())
 }
 
-/// Accepts a value between `min` and `max`.
-pub(super) fn check_range(
-    key: &'static str,
-    found: u64,
-    min: u64,
-    max: u64,
-) -> Result<(), (&'static str, String)> {
-    if (min..=max).contains(&found) {
-        Ok(())
-    } else {
-        Err((key, format!("{found} is not between {min} and {max}")))
-    }
+/// Returns the port of `host:port`, or `None` if the address has another form.
+pub(super) fn port_of(address: &str) -> Option<u16> {
+    let (host, port) = address.rsplit_once(':')?;
+    if host.is_empty() { None } else { port.parse().ok() }
 }
 
 #[derive(Deserialize)]

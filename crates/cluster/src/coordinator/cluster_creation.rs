@@ -97,7 +97,7 @@ impl Coordinator {
             let is_set_by_restore =
                 name == settings::RESTORED_SHARDS || name == settings::RESTORED_EPOCH;
             if !is_set_by_restore {
-                settings::check(name, *value)?;
+                settings::check(name, *value).map_err(|error| error.to_string())?;
             }
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;

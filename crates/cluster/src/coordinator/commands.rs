@@ -192,7 +192,7 @@ impl Coordinator {
         value: u64,
         out: &mut Vec<Action>,
     ) -> Result<(), String> {
-        crate::config::settings::check(&key, value)?;
+        crate::config::settings::check(&key, value).map_err(|error| error.to_string())?;
         let mut changes = match key.as_str() {
             min_in_sync::SETTING => {
                 self.catalog.read(|state| min_in_sync::changes(state, value))?

@@ -69,7 +69,7 @@ impl Coordinator {
         }
 
         for (key, value) in &spec.settings {
-            crate::config::settings::check(key, *value)?;
+            crate::config::settings::check(key, *value).map_err(|error| error.to_string())?;
             changes.push(Change::Set { key: key.clone(), value: *value });
         }
         Ok(changes)
