@@ -185,7 +185,7 @@ impl Agent {
 
         self.check_active()?;
         if cluster != own {
-            return Err(format!("this agent is of generation {own}, not {cluster}").into());
+            return Err(format!("this agent is in generation {own}, not {cluster}").into());
         }
         Ok(())
     }
@@ -208,8 +208,8 @@ impl Agent {
             Ok(())
         } else {
             let text = format!(
-                "this host was lost when generation {started} was started, and runs nothing until \
-                 `outrigger recover`"
+                "generation {started} was started without this host, which runs nothing until you \
+                 run `outrigger recover`"
             );
             Err(Denial { reason: DenialReason::Superseded, text })
         }
@@ -246,7 +246,7 @@ impl Agent {
         self.processes.clear();
         self.advance_revision();
         for op in std::mem::take(&mut self.fence_requests) {
-            deny(op, "the generation was started meanwhile", out);
+            deny(op, "the new generation has already started", out);
         }
     }
 }

@@ -191,7 +191,7 @@ impl Agent {
             return deny(op, format!("instance {dbid} is not on this host"), out);
         };
         if spec.is_segment() {
-            return deny(op, "only the coordinator starts and stops instances of data", out);
+            return deny(op, "only the coordinator starts and stops primaries and mirrors", out);
         }
 
         // A removed standby stays removed, because a later one may have its directory and port.
@@ -246,8 +246,8 @@ impl Agent {
 
         if !is_plausible_epoch(known_epoch, coordinator_epoch) {
             let text = format!(
-                "refused a coordinator of epoch {coordinator_epoch}: no elections lead there from \
-                 epoch {known_epoch}, which this agent follows"
+                "refused a coordinator of epoch {coordinator_epoch}: it is implausibly far ahead \
+                 of epoch {known_epoch}, which this agent follows"
             );
             return Err(text.into());
         }

@@ -125,7 +125,7 @@ impl ConfigFile for AgentConfig {
                 "metrics_plaintext",
                 "true or false",
                 "false",
-                "allow the pages without `metrics_tls` on addresses other than loopback; \
+                "allow serving the pages without `metrics_tls` on addresses other than loopback; \
                  `plaintext` allows that too",
             ),
             key(
@@ -138,15 +138,17 @@ impl ConfigFile for AgentConfig {
                 "log",
                 "level",
                 "\"info\"",
-                "the level of log lines on standard error: error, warn, info, debug, trace, \
-                 or directives of tracing; its instances use the same, but not those of `program`",
+                "the level of log lines on standard error: error, warn, info, debug, trace, or \
+                 `tracing` directives; the agent's instances use it too, unless they run your own \
+                 `program`",
             ),
             key("tcp", "table", "none", "options of TCP sockets: see \"Sockets\""),
             key(
                 "program",
                 "list of text",
                 "[]",
-                "another path, a wrapper or first arguments for the `program` of the cluster file",
+                "a command that replaces the cluster file's `program` on this host, for example \
+                 to use another path, a wrapper or extra arguments",
             ),
         ]
     }

@@ -280,8 +280,7 @@ impl ClusterConfig {
             return Err(InvalidValue::new("program", format!("{path:?} is not an absolute path")));
         }
         if !arguments.is_empty() {
-            let cause = "agents accept no arguments from a cluster; give them in `program` of \
-                         each agent's file";
+            let cause = "cannot have arguments here; give them in `program` of each agent's file";
             return Err(InvalidValue::new("program", cause));
         }
         Ok(())
@@ -322,7 +321,8 @@ impl ClusterConfig {
         let primaries = usize::from(self.segments_per_host);
         if found != 1 && found != primaries {
             let cause = format!(
-                "{found} directories; give one for all, or {primaries}, one for each primary"
+                "{found} directories; give one for all, or one for each of the {primaries} \
+                 primaries of a host"
             );
             return Err(InvalidValue::new(key, cause));
         }
@@ -454,21 +454,22 @@ fn layout_keys() -> Vec<Key> {
             "segments_per_host",
             "number",
             "",
-            "primaries on each host; each host gets as many mirrors",
+            "the number of primaries on each host, each with its own content (shard); a host gets \
+             the same number of mirrors",
         ),
         key("coordinator.host", "host's name", "", "the host of the coordinator"),
         key(
             "coordinator.port",
             "port",
             "7000",
-            "the port of the coordinator and the standby, each on its host's address",
+            "the port on which the coordinator and the standby listen",
         ),
         key("coordinator.data_dir", "path", "", "the coordinator's data directory"),
         key(
             "standby.host",
             "host's name",
             "none",
-            "the host of the standby; without it there is none",
+            "the host of the standby; without this key, the cluster has no standby",
         ),
         key(
             "standby.data_dir",
@@ -488,45 +489,62 @@ fn layout_keys() -> Vec<Key> {
             "mirror_data_dirs",
             "list of paths",
             "[]",
-            "the same for mirrors; required unless `mirroring` is `\"none\"`",
+            "directories for mirrors, in the same form as `data_dirs`; required unless \
+             `mirroring` is `\"none\"`",
         ),
         key(
             "segment_bytes",
             "bytes",
             "67108864",
-            "the size of a log segment, a power of two from 1 MiB to 1 GiB",
+            "the size of each file of the write-ahead log, a power of two from 1 MiB to 1 GiB",
         ),
         key(
             "program",
             "list of words",
             "[]",
-            "the path of your program for the contents, without arguments; if empty, the key-value server",
+            "a list with the absolute path of your program for the primaries and mirrors, and no \
+             arguments; if it is empty, they run the key-value server",
         ),
         key(
             "archive",
             "URL",
             "none",
-            "the directory or object store that gets the log and the state",
+            "the directory or object store in which the log and snapshots are archived",
         ),
-        key("archive_key_file", "path", "none", "the key that encrypts the archive, on every host"),
-        key("archive_interval", "duration", "\"5s\"", "the pause between two uploads of log"),
+        key(
+            "archive_key_file",
+            "path",
+            "none",
+            "the file with the key that encrypts the archive; every host needs it",
+        ),
+        key("archive_interval", "duration", "\"5s\"", "the pause between two uploads of the log"),
         key("archive_keep", "duration", "\"14d\"", "how far back any moment can be restored"),
-        key("archive_keep_snapshots", "number", "2", "snapshots that stay, however old they are"),
+        key(
+            "archive_keep_snapshots",
+            "number",
+            "2",
+            "how many snapshots are kept, however old they are",
+        ),
         key("follow", "URL", "none", "the archive that this cluster follows as a second site"),
-        key("follow_key_file", "path", "none", "the key of that archive, on every host"),
+        key(
+            "follow_key_file",
+            "path",
+            "none",
+            "the file with the key of the followed archive; every host needs it",
+        ),
         key(
             "host.name",
             "name",
             "",
-            "letters, digits, `.`, `_`, `-`; instances are placed on the hosts in the order of the \
-             file",
+            "the name of the host, made of letters, digits, `.`, `_` and `-`; instances are \
+             placed on the hosts in the order of the file",
         ),
         key(
             "host.addresses",
             "list of addresses",
             "",
-            "one address per network, with the networks in the same order on each host; primary and \
-             mirror of a content use different networks",
+            "one address per network, with the networks in the same order on each host; the \
+             primary and the mirror of a content use different networks",
         ),
         key(
             "host.agent",
@@ -534,7 +552,12 @@ fn layout_keys() -> Vec<Key> {
             "",
             "the addresses of the host's agent, one per network; the first that answers is used",
         ),
-        key("host.rack", "name", "none", "the rack of the host; required by `\"rack\"`"),
+        key(
+            "host.rack",
+            "name",
+            "none",
+            "the rack of the host; required if `mirroring` is `\"rack\"`",
+        ),
         key(
             "host.storage",
             "name",
@@ -546,8 +569,8 @@ fn layout_keys() -> Vec<Key> {
             "host.segments",
             "boolean",
             "true",
-            "whether the host carries primaries and mirrors; if not, it is for the coordinator, the \
-             standby or a vote",
+            "whether the host carries primaries and mirrors; if not, it can still have the \
+             coordinator, the standby or a vote",
         ),
     ]
 }

@@ -41,26 +41,27 @@ outrigger_node::settings! {
         coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;
         /// Advanced: how long the coordinator may be silent before an automatic failover.
         coordinator_takeover: Duration = ms(2_000), in ms(200)..=DAY;
-        /// The most bytes of rows that an expansion copies per second; 0 is no limit.
+        /// How many bytes of rows an expansion may copy per second; 0 means no limit.
         expand_rate_bytes: u64 = 64 << 20;
         /// Advanced: how long an instance may take to start before it counts as failed.
         first_heartbeat: Duration = ms(2_000), in ms(100)..=DAY;
         /// Advanced: how long a mirror may hear nothing from its primary before `state` shows it as
-        /// down. It counts as at least `fts_probe_timeout`.
+        /// down. A value below `fts_probe_timeout` is raised to it.
         fts_mark_mirror_down_grace_period: Duration = ms(500), in ms(10)..=DAY;
-        /// How often each instance is probed. Unless it is set, it grows to 300 ms between 670 and
-        /// 2,000 instances, and `fts_probe_timeout` grows by twice as much.
+        /// How often each instance is probed. Unless it is set, the interval grows with the
+        /// cluster, from 100 ms at 670 instances to 300 ms at 2,000, and `fts_probe_timeout` grows
+        /// by twice as much.
         fts_probe_interval: Duration = ms(100), in ms(10)..=ms(3_600_000);
-        /// Advanced: how many further refused probes it takes after the first before an instance
-        /// counts as dead.
+        /// Advanced: how often a refused probe is repeated before the instance counts as dead.
         fts_probe_retries: u32 = 1, in 0..=100;
-        /// How long an instance may be silent before it counts as dead. From its next start on, the
-        /// coordinator is as patient with the stream to its standby.
+        /// How long an instance may be silent before it counts as dead. After a restart, the
+        /// coordinator also uses this timeout for its standby's stream.
         fts_probe_timeout: Duration = ms(500), in ms(50)..=DAY;
         /// Advanced: how often a mirror may connect without catching up before it is excluded.
         fts_replication_attempt_count: u32 = 10, in 1..=1_000_000;
-        /// On how many replicas of a mirrored content a write has to be. With 1, a primary goes on
-        /// alone, as in WarehousePG. With 2, writes wait until a failed replica is recovered.
+        /// How many replicas of a mirrored content (shard) must have a write before it is
+        /// acknowledged. With 1, a primary continues alone if its mirror fails, as in WarehousePG.
+        /// With 2, writes wait until a failed replica is recovered.
         min_in_sync: u16 = 1, in 1..=2;
         /// The first port of mirrors on each host.
         mirror_port_base: u16 = 8_000;
@@ -68,17 +69,19 @@ outrigger_node::settings! {
         mirroring: MirroringPolicy = MirroringPolicy::Group;
         /// The first port of primaries on each host.
         port_base: u16 = 6_000;
-        /// Advanced: how long the recovery of an instance may make no progress.
+        /// Advanced: how long an instance may make no progress in restoring its state and replaying
+        /// its log before it counts as failed.
         recovery_stall: Duration = ms(2_000), in ms(100)..=DAY;
-        /// Advanced: how long a primary may answer without serving and without progress, or wait
-        /// for its store beside a mirror that could serve, before that mirror is promoted.
+        /// Advanced: how long a primary that answers heartbeats may neither serve nor make progress
+        /// before its mirror is promoted. The same limit applies if the primary waits for its store
+        /// while the mirror could serve.
         serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
-        /// How long a replica may be unreachable, or its disk late, and still rejoin by itself, if
-        /// its process has not exited. A cluster without mirrors waits as long before it shuts
-        /// down. With 0, every outage counts as a failure.
+        /// How long a replica may be unreachable, or its disk may stall, and still rejoin by
+        /// itself, provided that its process has not exited. A cluster without mirrors waits this
+        /// long for an instance before it shuts down. With 0, every outage counts as a failure.
         short_outage: Duration = ms(30_000), in ms(0)..=DAY;
-        /// Advanced: how long the worker threads of a serving instance may make no progress while
-        /// it answers heartbeats.
+        /// Advanced: how long the worker threads of a serving instance may make no progress before
+        /// it counts as failed, even though it answers heartbeats.
         stuck_after: Duration = ms(3_000), in ms(1_000)..=DAY;
         /// Advanced: how long writes may wait for a switchover before it is abandoned.
         switchover_timeout: Duration = ms(1_000), in ms(10)..=ms(60_000);
@@ -90,7 +93,7 @@ outrigger_node::settings! {
     pub struct StoreSettings {
         /// How much of the store's tables is cached in memory.
         cache_bytes: u64 = 8 << 20, in 1 << 20..=64 << 30;
-        /// The size at which the store flushes its memtable. Up to three of them are in memory.
+        /// The size at which the store flushes its memtable. Up to three memtables are in memory.
         memtable_bytes: u64 = 12 << 20, in 1 << 20..=256 << 20;
     }
 }

@@ -103,7 +103,7 @@ impl ChildProcesses {
             Err(error) => {
                 tracing::error!(
                     %dbid, %error,
-                    "an instance cannot be started; remove the cause, and the agent tries again"
+                    "an instance cannot be started; the agent will try again after a pause"
                 );
                 AgentInput::Exited { dbid, cause: ExitCause::Interrupted, text: error.to_string() }
             }
@@ -291,8 +291,8 @@ impl ChildProcesses {
             Ok(Removal::OtherFilesRemain) => {
                 tracing::warn!(
                     %dbid, dir = %spec.data_dir,
-                    "the directory of a removed instance has files that are not provably its own, \
-                     or lies outside `data_roots`; they were left alone"
+                    "files were left in the directory of a removed instance, because they may not \
+                     be its own or lie outside `data_roots`"
                 );
                 AgentInput::Removed { dbid }
             }
@@ -327,8 +327,8 @@ impl ChildProcesses {
             let error = Error::file("cannot be written", &path, cause);
             tracing::warn!(
                 %dbid, %error,
-                "an instance runs without a PID file; check the agent's directory, or a restarted \
-                 agent cannot adopt it"
+                "an instance runs without a PID file, so a restarted agent may not find it; check \
+                 the agent's directory"
             );
         }
     }
@@ -374,7 +374,7 @@ impl RunningChild {
         if let Err(error) = self.process.signal(signal) {
             tracing::error!(
                 %dbid, pid = self.process.id(), signal = signal.as_raw(), %error,
-                "the agent may not signal the process of an instance; stop that process by hand"
+                "the agent cannot send a signal to an instance; stop its process by hand"
             );
         }
     }

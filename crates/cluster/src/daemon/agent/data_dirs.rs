@@ -52,7 +52,7 @@ impl DataDirs {
         Err(Error::path(
             dir,
             "is outside the `data_roots` of the agent",
-            "choose a directory below them, or extend them in the agent's file",
+            "choose a directory below one of them, or add one to the agent's file",
         ))
     }
 
@@ -132,7 +132,7 @@ fn overlap(left: &Path, right: &Path) -> bool {
 }
 
 fn overlap_error(dir: &Path, other: &Path, what: &str) -> Error {
-    refusal(dir, format!("is, contains or lies inside {}, {what}", other.display()))
+    refusal(dir, format!("overlaps {}, which is {what}", other.display()))
 }
 
 fn refusal(dir: &Path, cause: String) -> Error {

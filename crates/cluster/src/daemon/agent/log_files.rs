@@ -28,7 +28,8 @@ pub(super) fn open(path: &Path) -> Stdio {
         Err(error) => {
             tracing::warn!(
                 path = %path.display(), %error,
-                "a log file cannot be opened; logging here"
+                "the log file of an instance cannot be opened, so its output goes to the agent's \
+                 log"
             );
             Stdio::inherit()
         }
@@ -69,8 +70,7 @@ fn limit_directory(directory: &Path, present: &BTreeSet<Dbid>) {
         if let Err(error) = limit_to(&path, MAX_BYTES) {
             tracing::warn!(
                 path = %path.display(), %error,
-                "old lines of a log file cannot be kept; they are dropped, so free some disk \
-                 space"
+                "a log file cannot be rotated, so its old lines are dropped; free some disk space"
             );
         }
 

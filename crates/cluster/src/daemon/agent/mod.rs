@@ -200,7 +200,9 @@ impl AgentLoop {
         let dir = &config.data_dir;
         let (state_file, mut state) = StateFile::open(dir)?;
         if state == AgentState::default() {
-            tracing::info!("a new agent, in no cluster yet; `outrigger init` creates one");
+            tracing::info!(
+                "this agent is new, and in no cluster yet; `outrigger init` creates one"
+            );
         }
 
         let (sender, queue) = unbounded_channel();
@@ -257,7 +259,11 @@ impl AgentLoop {
         if let Some(spec) = self.agent.state().specs.get(&dbid)
             && let Err(error) = self.children.data_dirs.check_permitted(Path::new(&spec.data_dir))
         {
-            tracing::warn!(%dbid, %error, "an instance runs on; it will not be started again");
+            tracing::warn!(
+                %dbid, %error,
+                "an instance keeps running in a directory that is no longer permitted, but will \
+                 not be started again"
+            );
         }
     }
 
@@ -269,8 +275,8 @@ impl AgentLoop {
         }
         if self.agent.awaits_generation_check() {
             tracing::info!(
-                "this host has the only vote, so it starts nothing until all others answer or \
-                 an administrator runs `outrigger start`"
+                "this host has the only vote, so it starts nothing until all other hosts answer \
+                 or an administrator runs `outrigger start`"
             );
         }
         self.ask_peers(Duration::ZERO);

@@ -46,7 +46,7 @@ pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
     if !disks.any(|disk| disk.f_files > 0 && disk.f_favail < MIN_FREE_INODES) {
         return None;
     }
-    Some("its disk runs out of inodes (`df -i`)")
+    Some("its disk is out of inodes (see `df -i`)")
 }
 
 /// Returns the last message in a log that did not come from the logger. The standard library aborts

@@ -52,7 +52,8 @@ fn check_same_certificates(config: &AgentConfig) -> Result<(), Error> {
             return Err(Error::path(
                 &instance.data_dir,
                 "belongs to a running instance that has started with another `tls`",
-                "put the new files into the present directory, or stop this host's instances first",
+                "put the new certificates into the old directory, or stop this host's instances \
+                 first",
             ));
         }
     }

@@ -15,7 +15,8 @@ pub(super) struct StateFile(DualSlotFile);
 impl StateFile {
     /// Opens the file and returns the state in it. A new agent has the default state.
     pub(super) fn open(dir: &Path) -> Result<(Self, AgentState), Error> {
-        let advice = "move these two files away; the coordinator then sends its orders again";
+        let advice =
+            "move these two files away; the coordinator will then tell the agent again what to run";
         Self::read(dir).map_err(|error| Error::slots(dir, error, advice))
     }
 

@@ -36,9 +36,14 @@ pub(super) struct PendingVote {
 pub(super) enum VoterError {
     #[error("this agent has no vote")]
     NoVote,
-    #[error("this agent gets no vote of a cluster that has not claimed it")]
+    #[error(
+        "this agent cannot become a voter of a cluster or generation in which it is not active"
+    )]
     OtherGeneration,
-    #[error("no elections lead from epoch {promised} to epoch {claimed}")]
+    #[error(
+        "epoch {claimed} is implausibly far ahead of epoch {promised}, which this voter has \
+         promised"
+    )]
     ImplausibleEpoch { promised: u64, claimed: u64 },
     #[error(transparent)]
     File(#[from] ConfigError),
@@ -63,7 +68,8 @@ impl AgentVoter {
             Err(ConfigError::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
             Err(error) => tracing::error!(
                 %error,
-                "this agent cannot vote; it gets a new vote once these files are removed"
+                "this agent cannot read its vote; remove these files, and it will be given a new \
+                 one"
             ),
         }
 
@@ -101,12 +107,12 @@ impl AgentVoter {
         match self.voter.as_mut().map(|voter| voter.catch_up(others)) {
             Some(Ok(true)) => tracing::warn!(
                 "this agent was away or was restored from a disk snapshot; its vote has adopted \
-                 what the other voters hold"
+                 the newer state of the other voters"
             ),
             // The voter has logged the error itself.
             Some(Err(_)) => {}
             _ if others.is_empty() => {}
-            _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),
+            _ => tracing::info!(answered = others.len(), "this agent's vote is up to date"),
         }
         self.waiting.take().unwrap_or_default()
     }

@@ -31,7 +31,8 @@ pub(super) fn watch_adopted(dbid: Dbid, process: Process, events: EventSender) -
     spawn_thread(dbid, move || {
         process.wait();
 
-        let text = "it exited; how is unknown, because an earlier agent started it".to_owned();
+        let text =
+            "it exited with an unknown status, because an earlier agent had started it".to_owned();
         events.send_input(AgentInput::Exited { dbid, cause: ExitCause::Unobserved, text });
     })
 }
@@ -57,7 +58,8 @@ impl ChildWatcher {
         if let Some(error) = obstacles::full_disk(&self.data_dir) {
             tracing::warn!(
                 %dbid, %error,
-                "an instance starts on a full disk; free some space, because its writes wait"
+                "an instance is starting on a full disk; its writes will wait until you free some \
+                 space"
             );
         }
 
@@ -129,7 +131,8 @@ impl Exit {
             None => Self {
                 cause: ExitCause::Interrupted,
                 text: format!(
-                    "{summary} and gave no reason; see instances/{dbid}.log of its agent"
+                    "{summary} and gave no reason; see instances/{dbid}.log in its agent's \
+                     directory"
                 ),
             },
         }
@@ -161,7 +164,8 @@ impl Exit {
         }
 
         let text = format!(
-            "{} is missing or empty; mount its disk, or `outrigger recover` if that is lost",
+            "{} is missing or empty; mount its disk, or run `outrigger recover` if the disk is \
+             lost",
             data_dir.display()
         );
         Some(Self { cause: ExitCause::NoData, text })

@@ -17,7 +17,7 @@ use crate::daemon::known_addresses;
 impl AgentLoop {
     pub(super) fn wipe(&mut self) -> Result<AgentResponse, Error> {
         if let Some(dbid) = self.children.any_running() {
-            return Err(Error::refused(format!("dbid {dbid} runs; stop the cluster first")));
+            return Err(Error::refused(format!("dbid {dbid} is running; stop the cluster first")));
         }
 
         // ORDER: the instances are marked as down first, so that after an interruption none starts

@@ -60,15 +60,15 @@ pub(super) enum Admission {
 pub(super) enum QuarantineCause {
     #[error("another machine has answered as this host at {address}")]
     OriginalAnswered { address: String },
-    #[error("the addresses in the catalog lead elsewhere")]
+    #[error("none of its addresses in the catalog leads to this machine")]
     NoCatalogAddress,
-    #[error("its name leads elsewhere on other hosts")]
+    #[error("another host resolves its name to a different machine")]
     DeniedByPeer,
-    #[error("the machines around it are copies")]
+    #[error("another host that this machine reaches is known to be a copy")]
     PeerIsCopy,
-    #[error("no host that takes part answers in the network that it still has")]
+    #[error("no active host confirms it over the network that this machine still has")]
     ExpectedElsewhere,
-    #[error("too few hosts confirm that its name leads here")]
+    #[error("too few hosts confirm that its name now leads to this machine")]
     SilentPeer,
 }
 

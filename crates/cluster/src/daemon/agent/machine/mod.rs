@@ -119,7 +119,7 @@ impl Machine {
         let admission = evidence.map_or(Admission::Admit, admission::decide);
         let original = evidence.and_then(|evidence| evidence.original.clone());
         if let Err(error) = self.save_admission(&admission, original) {
-            tracing::warn!(%error, "what is known of this machine is not saved; check the disk");
+            tracing::warn!(%error, "cannot save whether this machine is a copy; check the disk");
         }
 
         match admission {
@@ -162,7 +162,7 @@ impl Machine {
 
     fn end_quarantine(&mut self) {
         if self.quarantine_reason.take().is_some() {
-            tracing::info!("this machine takes part in the cluster");
+            tracing::info!("the quarantine has ended; this machine takes part in the cluster");
         }
     }
 
@@ -215,7 +215,7 @@ impl Machine {
         self.cluster = state.cluster();
         self.host.clone_from(&state.host);
         if let Err(error) = self.update_files(state) {
-            tracing::warn!(%error, "the addresses of this machine are not saved; check the disk");
+            tracing::warn!(%error, "cannot record the addresses of this machine; check the disk");
         }
     }
 
