@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
-"""Checks the documentation of `outrigger` as its users see it.
+"""Checks the documentation of the published crates as their users see it.
 
 Run it after `cargo doc --workspace --no-deps`, as `rendered_docs.py [DOC_DIRECTORY]`. It finds what
-rustdoc does not warn about: dead links and anchors, types in public signatures that the facade
-does not export, and examples that import one of the crates below the facade.
+rustdoc does not warn about: dead links and anchors, links to hidden items, hidden types in
+promised signatures, and promised items in a module that is exempt from `missing_docs`. The facade
+must also stand by itself: it exports the types in its signatures, and its examples import none of
+the crates below it.
 """
 
 import functools
@@ -16,6 +18,7 @@ from urllib.parse import unquote, urlsplit
 ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/embedding"
 LIBRARY = ["wal", "net", "replica", "archive", "node"]
+CRATES = [*LIBRARY, "cluster", "kv", "sim"]
 
 # Without the pages of dependencies, their types have no links either. These share a name with ours.
 FOREIGN_TYPES = {"Receiver"}
@@ -65,42 +68,71 @@ def dead_links(page, links):
             yield f"the anchor of {link} does not exist"
 
 
-def library_types():
+def pages_in(directory):
+    """Leaves out the redirections from the private paths of items."""
+    return [page for page in directory.rglob("*.html") if "<main>" in page.read_text()]
+
+
+def item_names(pages):
+    return {page.stem.partition(".")[2] for page in pages}
+
+
+def defined_types(crates):
     names = set()
-    for crate in LIBRARY:
+    for crate in crates:
         for source in (ROOT / "crates" / crate / "src").rglob("*.rs"):
             names.update(re.findall(r"\bpub (?:struct|enum|trait|type) (\w+)", source.read_text()))
     return names - FOREIGN_TYPES
 
 
-def unnameable_types(html, unexported):
+def signatures(html):
     # A conversion from an internal error is no obstacle, because users never need to call it.
     html = re.sub(r'<section id="method\.from(-\d+)?".*?</section>', "", html, flags=re.S)
-
-    for pattern in SIGNATURES:
-        for signature in re.findall(pattern, html, re.S):
-            # Rustdoc links such a type to its own crate, or not at all if it has no page there.
-            yield from re.findall(r'href="[^"]*/outrigger_\w+/[^>]*>(\w+)', signature)
-            unlinked = without_tags(re.sub(r"<a .*?</a>", " ", signature))
-            yield from unexported.intersection(re.findall(r"\w+", unlinked))
+    return [found for pattern in SIGNATURES for found in re.findall(pattern, html, re.S)]
 
 
-def rendered_faults(page, unexported):
+def undocumented(html):
+    """Rustdoc gives a documented item a description, and follows a documented member with one."""
+    if 'class="rust item-decl"' in html and "top-doc" not in html:
+        yield "the item"
+
+    own = html.partition('<h2 id="trait-implementations"')[0]
+    for part in re.split(r'<(?:section|span) id="(?=(?:method|variant|structfield)\.)', own)[1:]:
+        name = part.partition('"')[0]
+        if 'class="docblock"' not in part and not name[-1].isdigit():
+            yield name
+
+
+def rendered_faults(page, unexported, elsewhere):
     html = own_part(page.read_text())
 
     # The links to source code have line ranges, which are not anchors.
     yield from dead_links(page, re.findall(r'<a (?!class="src)[^>]*?href="([^"]*)"', html))
 
-    for name in unnameable_types(html, unexported):
-        yield f"{name} is in a signature, but the facade does not export it"
+    for signature in signatures(html):
+        unlinked = without_tags(re.sub(r"<a .*?</a>", " ", signature))
+        for name in unexported.intersection(re.findall(r"\w+\b(?!: )", unlinked)):
+            yield f"{name} is in a signature, but is not exported"
+
+    for name in re.findall(r"\[<code>([^<]*)</code>\]", html):
+        ignored = FOREIGN_LINKS if page.name == "struct.NodeArgs.html" else set()
+        if name.partition("::")[0] not in ignored | elsewhere:
+            yield f"the link to {name} is not resolved"
+
+    for name in undocumented(html):
+        yield f"{name} has no documentation"
+
+
+def facade_faults(page):
+    html = own_part(page.read_text())
+
+    for signature in signatures(html):
+        for name in re.findall(r'href="[^"]*/outrigger_\w+/[^>]*>(\w+)', signature):
+            yield f"{name} is in a signature, but the facade does not export it"
 
     for example in re.findall(r"rust-example-rendered.*?</pre>", html, re.S):
         for crate in re.findall(r"outrigger_\w+(?=::)", without_tags(example)):
             yield f"an example imports {crate}"
-
-    for name in re.findall(r"\[<code>([^<]*)</code>\]", html):
-        if page.name != "struct.NodeArgs.html" or name.partition("::")[0] not in FOREIGN_LINKS:
-            yield f"the link to {name} is not resolved"
 
 
 def markdown_faults(page):
@@ -121,23 +153,36 @@ def markdown_faults(page):
 
 def main():
     target = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
-    facade = (Path(sys.argv[1]) if len(sys.argv) > 1 else target / "doc") / "outrigger"
-    if not (facade / "guide/index.html").exists():
-        sys.exit(f"{facade} has no guide; run `cargo doc` first")
+    docs = Path(sys.argv[1]) if len(sys.argv) > 1 else target / "doc"
+    crates = [docs / f"outrigger_{crate}" for crate in CRATES]
+    for needed in [docs / "outrigger/guide", *crates]:
+        if not needed.exists():
+            sys.exit(f"there is no {needed}; run `cargo doc --workspace --no-deps` first")
 
-    pages = list(facade.rglob("*.html"))
-    unexported = library_types() - {page.stem.partition(".")[2] for page in pages}
-
+    facade = pages_in(docs / "outrigger")
+    others = [page for crate in crates for page in pages_in(crate)]
     faults = set()
-    for page in pages:
-        faults.update(f"{page}: {fault}" for fault in rendered_faults(page, unexported))
+
+    unexported = defined_types(LIBRARY) - item_names(facade)
+    for page in facade:
+        found = [*rendered_faults(page, unexported, set()), *facade_faults(page)]
+        faults.update(f"{page}: {fault}" for fault in found)
+
+    unexported = defined_types(CRATES) - item_names(others)
+    for crate in crates:
+        # Rustdoc links to another crate only if that one happened to be documented first.
+        elsewhere = item_names(page for page in others if crate not in page.parents)
+        for page in pages_in(crate):
+            found = rendered_faults(page, unexported, elsewhere)
+            faults.update(f"{page}: {fault}" for fault in found)
+
     for pattern in ["*.md", "docs/**/*.md", "examples/*/*.md"]:
         for page in ROOT.glob(pattern):
             faults.update(f"{page}: {fault}" for fault in markdown_faults(page))
 
     if faults:
         sys.exit("\n".join(sorted(faults)))
-    print(f"ok: {len(pages)} pages")
+    print(f"ok: {len(facade) + len(others)} pages")
 
 
 if __name__ == "__main__":

@@ -303,7 +303,8 @@ impl Client {
     /// Returns the value of a row. The read is linearizable, so it sees every acknowledged commit.
     ///
     /// # Errors
-    /// As for [`Client::read`].
+    /// [`ClientError::Unavailable`] if no primary answers in time, [`ClientError::Refused`] or
+    /// [`ClientError::TooLong`] if the request can never be answered.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         self.get_with_level(ReadConsistency::Linearizable, key).await
     }
@@ -311,7 +312,7 @@ impl Client {
     /// Returns the value of a row, from a state that is at least as recent as `consistency` demands.
     ///
     /// # Errors
-    /// As for [`Client::read`].
+    /// As for [`Client::get`].
     pub async fn get_with_level(
         &self,
         consistency: ReadConsistency,
@@ -330,7 +331,7 @@ impl Client {
     /// even one page is a snapshot.
     ///
     /// # Errors
-    /// As for [`Client::read`].
+    /// As for [`Client::get`].
     pub async fn scan(&self, from: impl Into<Bytes>, limit: u32) -> Result<Page, ClientError> {
         match self.read(&Request::Scan { from: from.into(), limit, buckets: None }).await? {
             Answer::Rows(rows) => {
@@ -430,7 +431,7 @@ impl Client {
     /// if the client does not write through the coordinator's port.
     ///
     /// # Errors
-    /// As for [`Client::read`].
+    /// As for [`Client::get`].
     pub async fn bucket_owners(&self) -> Result<Option<BucketOwners>, ClientError> {
         if !self.shared.link.connector.is_by_key() {
             return Ok(None);

@@ -365,7 +365,7 @@ pub enum Message {
         /// The number in the `ReadIndex`.
         last_read: u64,
     },
-    /// A request to a service of the process; see [`crate::rpc`].
+    /// A request to a service of the process; see the `rpc` module.
     #[doc(hidden)]
     Request {
         /// Id of the request; the answer repeats it.

@@ -37,7 +37,7 @@ const MAX_BYTES: u32 = 1 << 20;
 /// The two slots, in the order in which a change is written.
 pub(crate) const SLOTS: [FileId; 2] = [FileId::Control(0), FileId::Control(1)];
 /// Maximum number of epochs in the epoch table, which determines the [commit
-/// status](crate::commit_status) of old writes.
+/// status](crate::CommitStatus) of old writes.
 pub const MAX_EPOCHS: usize = 4096;
 
 /// Identity of a replica.

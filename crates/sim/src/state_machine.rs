@@ -1,31 +1,4 @@
 //! Simulation of your own state machine: replicas with kills, power cuts, partitions and pauses.
-//!
-//! ```
-//! use outrigger_node::StateMachine;
-//! use outrigger_sim::Simulation;
-//! use serde::{Deserialize, Serialize};
-//!
-//! #[derive(Clone, Default, Serialize, Deserialize)]
-//! struct Stock(u64);
-//!
-//! impl StateMachine for Stock {
-//!     type Command = i64;
-//!     type Reply = bool;
-//!
-//!     fn apply(&mut self, change: i64) -> bool {
-//!         let new = self.0.checked_add_signed(change);
-//!         self.0 = new.unwrap_or(self.0);
-//!         new.is_some()
-//!     }
-//! }
-//!
-//! let report = Simulation::new(3, Stock(100))
-//!     .commands(|rng| rng.range(0..10) as i64 - 5)
-//!     .always(|stock| stock.0 < 100_000)
-//!     .run(5)
-//!     .unwrap();
-//! assert!(report.commands > 0);
-//! ```
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -62,6 +35,33 @@ type Invariant<S> =
 /// In the [`ApplyContext`], the epoch is always 1, and about a second passes with each block. A
 /// command is a replay on all replicas but the first, so a state that depends on this flag is
 /// detected.
+///
+/// ```
+/// # use outrigger_node::StateMachine;
+/// use outrigger_sim::Simulation;
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Clone, Default, Serialize, Deserialize)]
+/// struct Stock(u64);
+///
+/// impl StateMachine for Stock {
+///     type Command = i64;
+///     type Reply = bool;
+///
+///     fn apply(&mut self, change: i64) -> bool {
+///         let new = self.0.checked_add_signed(change);
+///         self.0 = new.unwrap_or(self.0);
+///         new.is_some()
+///     }
+/// }
+///
+/// let report = Simulation::new(3, Stock(100))
+///     .commands(|rng| rng.range(0..10) as i64 - 5)
+///     .always(|stock| stock.0 < 100_000)
+///     .run(5)
+///     .unwrap();
+/// assert!(report.commands > 0);
+/// ```
 pub struct Simulation<S: ReplicatedState> {
     replicas: usize,
     first: Box<dyn Fn() -> Opened<S> + Send + Sync>,

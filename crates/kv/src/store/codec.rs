@@ -91,7 +91,7 @@ pub enum Op {
     Settle,
     /// Changes the ownership of a bucket. The record has no client id.
     ChangeOwnership {
-        /// The number of the [`Bucket`].
+        /// The number of the bucket.
         bucket: u16,
         change: OwnershipChange,
     },

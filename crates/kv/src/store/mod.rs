@@ -62,7 +62,7 @@ pub trait Rows: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns rows in key order, from the first key at or after `from`. There are at most `limit`
-    /// rows, and none after the one that reaches [`SCAN_BYTES`]. The result is empty if there are
+    /// rows, and none after the one that reaches `SCAN_BYTES`. The result is empty if there are
     /// no more rows, or if `limit` is 0.
     ///
     /// Each call sees the state of one moment. To continue, pass the last key with a zero byte

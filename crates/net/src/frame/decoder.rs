@@ -42,8 +42,8 @@ impl FrameLimits {
     pub const REQUESTS: Self =
         Self { greeting_only: false, meta_bytes: MAX_META_BYTES, body_bytes: 0 };
 
-    /// After the handshake on a replication stream: every message, and bodies of [`MAX_BODY_BYTES`]
-    /// plus one block of the negotiated size.
+    /// After the handshake on a replication stream: every message, and bodies of 8 MiB plus one
+    /// block of the negotiated size.
     #[must_use]
     pub const fn open(max_block_bytes: u32) -> Self {
         Self {

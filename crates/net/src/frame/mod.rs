@@ -40,16 +40,15 @@ pub struct Frame {
     pub envelope: Envelope,
     /// What the frame says, decoded and without its blocks.
     pub message: Message,
-    /// The blocks after a `Data` message, for [`split_blocks`]. They are contiguous, or each one
-    /// starts at a page boundary. Empty for all other messages.
+    /// The blocks after a `Data` message, for [`Receiver::blocks`](crate::Receiver::blocks). They
+    /// are contiguous, or each one starts at a page boundary. Empty for all other messages.
     pub body: Bytes,
 }
 
 /// Encodes head and meta part into one buffer. After a `Data` message, the caller must send the
 /// stored bytes of its blocks, with the total length that `lens` states.
 ///
-/// Only the newest [`MAX_EPOCHS`] epochs of a history are encoded, and a text is truncated to 4096
-/// bytes.
+/// Only the newest 256 epochs of a history are encoded, and a text is truncated to 4096 bytes.
 ///
 /// # Errors
 /// [`Error::TooLong`] if a part exceeds its cap; the message cannot be sent.

@@ -71,9 +71,9 @@ pub struct LockedReplica {
 
 /// What distinguishes one replica's process from another's.
 pub struct ReplicaParts {
-    /// From [`LockedReplica::options`].
+    /// From `LockedReplica::options`.
     pub options: ReplicaOptions,
-    /// Opened in [`LockedReplica::store_dir`].
+    /// Opened in `LockedReplica::store_dir`.
     pub store: Arc<dyn StateStore>,
     /// Records who is the primary, and who is in sync.
     pub config_store: Arc<dyn ConfigStore>,
@@ -233,8 +233,8 @@ fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<(), E
 /// An open replica with its disk probe, scrub and repair of the log, check of the store, service
 /// for rebuilds and comparisons, and archiver.
 ///
-/// [`ReplicaDir::into_replica`] and [`LockedReplica::open`] lead here. A server with a failover of
-/// its own uses a [`MirroredLog`] instead, unless it needs an archiver or services of its own.
+/// [`ReplicaDir::into_replica`] and `LockedReplica::open` lead here. A server with a failover of
+/// its own uses a [`MirroredLog`] instead.
 pub struct ReplicaHost {
     dir: PathBuf,
     replica: Replica,

@@ -269,7 +269,26 @@ pub struct Join {
     pub wire_bytes: u64,
 }
 
-/// Handle to a running replica. Clones refer to the same replica.
+/// A running replica. Clones refer to the same replica.
+///
+/// Create its directory once with [`Replica::init`], and [open](Replica::open) it at each start.
+///
+/// ```no_run
+/// # use std::sync::Arc;
+/// use outrigger_replica::{ClientService, ConfigStore, Replica, ReplicaOptions, StateStore};
+///
+/// # async fn run(store: Arc<dyn StateStore>, authority: Arc<dyn ConfigStore>)
+/// #     -> Result<(), outrigger_replica::ReplicaError> {
+/// let options = ReplicaOptions::new("/var/lib/shard", "10.0.0.1:7000");
+/// let replica = Replica::open(options, store, authority, ClientService::Disabled)?;
+///
+/// // It takes records once the authority has made it the primary.
+/// replica.until(|status| status.serving_epoch.is_some()).await?;
+/// let outcome = replica.append(b"a record")?.committed().await;
+/// println!("committed: {}", outcome.is_committed());
+/// replica.close()
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Replica {
     shared: Arc<Shared>,
@@ -759,7 +778,6 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError::InDoubt`] if the last records were not committed within 2 s.
-    #[doc(hidden)]
     pub fn drain(&self) -> Result<(), ReplicaError> {
         self.shared.drain()
     }

@@ -205,7 +205,6 @@ impl StoreError {
     }
 
     /// Returns whether the caller's run was invalid. The store is unchanged in that case.
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_invalid_run(&self) -> bool {
         matches!(self, Self::InvalidRun { .. })

@@ -88,7 +88,6 @@ impl PairStore {
     }
 
     /// Returns the store that a restart would find after a crash now.
-    #[doc(hidden)]
     #[must_use]
     pub fn after_crash(&self) -> Self {
         let inner = self.0.lock();

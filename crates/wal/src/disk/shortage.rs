@@ -26,9 +26,9 @@ pub enum Shortage {
     Threads,
 }
 
-#[doc(hidden)]
 impl Shortage {
     /// Time after which work that the operating system has refused is tried again.
+    #[doc(hidden)]
     pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
     /// Returns the shortage that an error reports, if any.

@@ -203,7 +203,7 @@ impl Block {
         compress::decompress_exact(&stored, plain_len)
     }
 
-    /// Returns the records, including voids. Only a [`Kind::Data`] block has any.
+    /// Returns the records, including voids. Only a data block has any.
     ///
     /// # Errors
     /// [`BlockError::Compression`] if the payload does not decompress to exactly its length.

@@ -111,7 +111,7 @@ impl BlockBuilder {
 
     /// Whether a record with a body of `body_len` bytes fits into a block of the largest size.
     #[must_use]
-    pub(crate) fn fits(&self, body_len: usize) -> bool {
+    pub fn fits(&self, body_len: usize) -> bool {
         record_frame_bytes(body_len)
             .checked_add(self.bytes.len() as u64)
             .is_some_and(|len| len <= u64::from(MAX_BLOCK_BYTES))

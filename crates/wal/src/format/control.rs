@@ -73,7 +73,7 @@ pub struct SegmentHead {
     pub predecessor_end: Lsn,
     /// Running hash at that end.
     pub predecessor_hash: RunningHash,
-    /// The latest epochs, at most [`MAX_EPOCH_ENTRIES`], oldest first.
+    /// The latest epochs, at most `MAX_EPOCH_ENTRIES`, oldest first.
     pub epochs: Vec<EpochEntry>,
 }
 
