@@ -42,6 +42,12 @@ impl From<&str> for Cell {
     }
 }
 
+impl From<&String> for Cell {
+    fn from(text: &String) -> Self {
+        Self::Text(text.clone())
+    }
+}
+
 impl From<String> for Cell {
     fn from(text: String) -> Self {
         Self::Text(text)
@@ -100,7 +106,20 @@ macro_rules! columns {
 pub(super) use columns;
 
 /// A value with its name.
-pub(super) type Fact = (Label, Cell);
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Fact {
+    /// The name that is printed.
+    pub(super) title: &'static str,
+    /// The name in JSON.
+    key: &'static str,
+    pub(super) value: Cell,
+}
+
+impl Fact {
+    pub(super) fn new(title: &'static str, key: &'static str, value: impl Into<Cell>) -> Self {
+        Self { title, key, value: value.into() }
+    }
+}
 
 /// A row of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -262,7 +281,7 @@ impl Page {
 }
 
 fn object_of(facts: &[Fact]) -> Map<String, Value> {
-    facts.iter().map(|((_, key), cell)| ((*key).to_owned(), cell.json())).collect()
+    facts.iter().map(|fact| (fact.key.to_owned(), fact.value.json())).collect()
 }
 
 /// Returns the style of the remarks and values under a JSON key.
@@ -314,11 +333,11 @@ impl OutputStyle {
     }
 
     fn facts(self, facts: &[Fact]) -> String {
-        let width = facts.iter().map(|((title, _), _)| title.len()).max().unwrap_or(0);
-        let line = |((title, key), cell): &Fact| {
+        let width = facts.iter().map(|fact| fact.title.len()).max().unwrap_or(0);
+        let line = |Fact { title, key, value }: &Fact| {
             let label = format!("   {title:width$} =");
             let indent = label.len() + 1;
-            let value = cell.text().replace('\n', &format!("\n{:indent$}", ""));
+            let value = value.text().replace('\n', &format!("\n{:indent$}", ""));
             let text = wrap(&format!("{label} {value}"), indent, self.width);
 
             match text.split_once("= ") {
@@ -359,7 +378,9 @@ impl OutputStyle {
     }
 
     fn row_as_facts(self, columns: &[Label], row: &Row) -> String {
-        let facts: Vec<_> = columns.iter().copied().zip(row.cells.iter().cloned()).collect();
+        let cells = columns.iter().zip(row.cells.iter().cloned());
+        let facts: Vec<_> =
+            cells.map(|(&(title, key), cell)| Fact::new(title, key, cell)).collect();
         let text = self.facts(&facts);
         if row.bad {
             format!("{text}\n   {}", self.colours.paint(colour::BAD, BAD_ROW_MARK))

@@ -11,7 +11,7 @@ use outrigger_node::internals::build_runtime;
 use outrigger_wal::Lsn;
 
 use super::{Source, settings};
-use crate::cli::page::{Cell, Label, Page, Row};
+use crate::cli::page::{Cell, Fact, Label, Page, Row};
 use crate::output::print_error;
 use crate::scratch::scratch_dir;
 use crate::{Error, Verdict};
@@ -148,13 +148,13 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     };
 
     let mut page = Page::default();
-    let counts = [
-        (("Objects", "objects"), objects),
-        (("Bytes", "bytes"), bytes),
-        (("Restores", "restores"), restores),
-        (("Findings", "findings"), found.findings.len() as u64),
+    let counts = vec![
+        Fact::new("Objects", "objects", objects),
+        Fact::new("Bytes", "bytes", bytes),
+        Fact::new("Restores", "restores", restores),
+        Fact::new("Findings", "findings", found.findings.len() as u64),
     ];
-    page.facts("verified", "Verified", counts.map(|(label, count)| (label, count.into())).into());
+    page.facts("verified", "Verified", counts);
 
     if source.client.json || !found.findings.is_empty() {
         page.rows(

@@ -11,6 +11,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Tabs, Wrap};
 
 use super::overview::{Content, Host, Operation, Overview, Replica};
+use crate::cli::page::Fact;
 use crate::cli::state::findings::Level;
 use crate::cli::state::replicas::CATALOG;
 use crate::colour::Colours;
@@ -132,7 +133,7 @@ impl Screen {
         let mut problems = Vec::new();
         for finding in &assessment.findings {
             problems.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
-            for ((name, _), cell) in finding.facts().iter().skip(1) {
+            for Fact { title: name, value: cell, .. } in finding.facts().iter().skip(1) {
                 for line in cell.text().lines() {
                     let text = wrap(&format!("  {name}: {line}"), 4, width);
                     problems.extend(text.lines().map(|line| Line::from(line.to_owned())));

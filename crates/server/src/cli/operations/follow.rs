@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::streamed_bytes::streamed_bytes;
 use crate::cli::admin_client::{AdminClient, answer_error};
-use crate::cli::page::{Cell, Label, Page, Row, UNTITLED};
+use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 use crate::output::{print_error, print_line};
 use crate::wait_progress::WaitProgress;
 use crate::{Error, Verdict};
@@ -65,7 +65,7 @@ impl Report {
 
         if client.json && id != OperationId::default() {
             let outcome = outcome.map_or("running".to_owned(), |outcome| outcome.to_string());
-            let facts = vec![(("", "id"), id.0.into()), (("", "outcome"), outcome.into())];
+            let facts = vec![Fact::new("", "id", id.0), Fact::new("", "outcome", outcome)];
             self.page.facts("operation", UNTITLED, facts);
         }
 

@@ -481,41 +481,35 @@ fn facts(item: &Item) -> Vec<Fact> {
         (None, RecoverMode::Auto) => "Incremental",
     };
 
-    let mut facts: Vec<Fact> = vec![
-        (("Synchronization mode", "mode"), mode.into()),
-        (("Failed instance host", "failed_host"), item.place.host.as_str().into()),
-        (("Failed instance address", "failed_address"), item.place.address.as_str().into()),
-        (("Failed instance directory", "failed_datadir"), item.place.data_dir.as_str().into()),
-        (("Failed instance port", "failed_port"), u64::from(item.place.port).into()),
+    let mut facts = vec![
+        Fact::new("Synchronization mode", "mode", mode),
+        Fact::new("Failed instance host", "failed_host", &item.place.host),
+        Fact::new("Failed instance address", "failed_address", &item.place.address),
+        Fact::new("Failed instance directory", "failed_datadir", &item.place.data_dir),
+        Fact::new("Failed instance port", "failed_port", u64::from(item.place.port)),
     ];
 
     if let Some(source) = &item.source {
         facts.extend([
-            (("Recovery Source instance host", "source_host"), source.host.as_str().into()),
-            (
-                ("Recovery Source instance address", "source_address"),
-                source.address.as_str().into(),
-            ),
-            (
-                ("Recovery Source instance directory", "source_datadir"),
-                source.data_dir.as_str().into(),
-            ),
-            (("Recovery Source instance port", "source_port"), u64::from(source.port).into()),
+            Fact::new("Recovery Source instance host", "source_host", &source.host),
+            Fact::new("Recovery Source instance address", "source_address", &source.address),
+            Fact::new("Recovery Source instance directory", "source_datadir", &source.data_dir),
+            Fact::new("Recovery Source instance port", "source_port", u64::from(source.port)),
         ]);
     }
 
     match &item.target {
-        None => facts.push((("Recovery Target", "target"), "in-place".into())),
+        None => facts.push(Fact::new("Recovery Target", "target", "in-place")),
         Some(Target { place: to, .. }) => facts.extend([
-            (("Recovery Target instance host", "target_host"), to.host.as_str().into()),
-            (("Recovery Target instance address", "target_address"), to.address.as_str().into()),
-            (("Recovery Target instance directory", "target_datadir"), to.data_dir.as_str().into()),
-            (("Recovery Target instance port", "target_port"), u64::from(to.port).into()),
+            Fact::new("Recovery Target instance host", "target_host", &to.host),
+            Fact::new("Recovery Target instance address", "target_address", &to.address),
+            Fact::new("Recovery Target instance directory", "target_datadir", &to.data_dir),
+            Fact::new("Recovery Target instance port", "target_port", u64::from(to.port)),
         ]),
     }
 
     if item.in_progress {
-        facts.push((("Already in progress", "begun"), true.into()));
+        facts.push(Fact::new("Already in progress", "begun", true));
     }
     facts
 }

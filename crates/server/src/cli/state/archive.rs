@@ -46,11 +46,11 @@ fn progress_facts(
     };
 
     vec![
-        (("URL", "url"), url.into()),
-        (label, time(moment)),
-        (("Age of that moment", "age_seconds"), age),
-        (("Lag in bytes", "lag_bytes"), lag_bytes.into()),
-        (("Last error", "last_error"), last_error),
+        Fact::new("URL", "url", url),
+        Fact::new(label.0, label.1, time(moment)),
+        Fact::new("Age of that moment", "age_seconds", age),
+        Fact::new("Lag in bytes", "lag_bytes", lag_bytes),
+        Fact::new("Last error", "last_error", last_error),
     ]
 }
 
@@ -69,12 +69,16 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
         let options = &report.settings.options;
         let verified = &report.verification;
         facts.extend([
-            (("Oldest restorable moment", "restorable_from"), time(verified.restorable_from)),
-            (("Last verified", "verified_at"), time(verified.verified_at)),
-            (("Last read in full", "read_at"), time(verified.read_at)),
-            (("Encrypted", "encrypted"), location.key_file.is_some().into()),
-            (("Interval", "interval"), format_duration(options.interval).to_string().into()),
-            (("Keeps", "keep_seconds"), Cell::Seconds(options.keep.as_secs())),
+            Fact::new(
+                "Oldest restorable moment",
+                "restorable_from",
+                time(verified.restorable_from),
+            ),
+            Fact::new("Last verified", "verified_at", time(verified.verified_at)),
+            Fact::new("Last read in full", "read_at", time(verified.read_at)),
+            Fact::new("Encrypted", "encrypted", location.key_file.is_some()),
+            Fact::new("Interval", "interval", format_duration(options.interval).to_string()),
+            Fact::new("Keeps", "keep_seconds", Cell::Seconds(options.keep.as_secs())),
         ]);
         page.rule().facts("archive", "Archive", facts);
     }

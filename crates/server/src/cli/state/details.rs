@@ -33,12 +33,12 @@ fn head(state: &ClusterState) -> Vec<Fact> {
     };
 
     let mut facts = vec![
-        (("Cluster", "id"), state.cluster.to_string().into()),
-        (("Cluster state", "state"), run_state.into()),
-        (("Coordinator's epoch", "coordinator_epoch"), state.coordinator_epoch.into()),
+        Fact::new("Cluster", "id", state.cluster.to_string()),
+        Fact::new("Cluster state", "state", run_state),
+        Fact::new("Coordinator's epoch", "coordinator_epoch", state.coordinator_epoch),
     ];
     if let ClusterRunState::ShutDown { reason } = &state.run_state {
-        facts.push((("Why", "why"), reason.as_str().into()));
+        facts.push(Fact::new("Why", "why", reason));
     }
 
     let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
@@ -46,11 +46,19 @@ fn head(state: &ClusterState) -> Vec<Fact> {
         && !pair.replicas.is_empty()
     {
         if let Some(coordinator) = pair.primary() {
-            facts.push((("Coordinator instance", "coordinator"), instance_summary(coordinator)));
+            facts.push(Fact::new(
+                "Coordinator instance",
+                "coordinator",
+                instance_summary(coordinator),
+            ));
         }
         let standby = pair.mirrors().find(|replica| !replica.is_being_removed());
         let none = Cell::Missing("No coordinator standby configured");
-        facts.push((("Coordinator standby", "standby"), standby.map_or(none, instance_summary)));
+        facts.push(Fact::new(
+            "Coordinator standby",
+            "standby",
+            standby.map_or(none, instance_summary),
+        ));
     }
     facts
 }
@@ -74,7 +82,7 @@ pub(super) fn brief(state: &ClusterState) -> Page {
     let mut page = Page::default();
     let mut facts = head(state);
     let total: usize = pairs.iter().map(|pair| pair.replicas.len()).sum();
-    facts.push((("Total segment instance count from metadata", "instances"), count(total)));
+    facts.push(Fact::new("Total segment instance count from metadata", "instances", count(total)));
     page.facts("cluster", UNTITLED, facts).rule();
 
     let of = |preferred: bool| -> Vec<&ReplicaEntry<'_>> {
@@ -86,8 +94,8 @@ pub(super) fn brief(state: &ClusterState) -> Page {
     let mirrors = of(false);
     let acting = mirrors.iter().filter(|replica| replica.is_primary()).count();
     let mut facts = counts(&mirrors);
-    facts.push((("Acting as primary", "acting_as_primary"), count(acting)));
-    facts.push((("Acting as mirror", "acting_as_mirror"), count(mirrors.len() - acting)));
+    facts.push(Fact::new("Acting as primary", "acting_as_primary", count(acting)));
+    facts.push(Fact::new("Acting as mirror", "acting_as_mirror", count(mirrors.len() - acting)));
     page.facts("mirrors", "Mirror Segment Status", facts).rule();
     add_contents(&mut page, pairs);
     page
@@ -123,13 +131,13 @@ fn counts(replicas: &[&ReplicaEntry<'_>]) -> Vec<Fact> {
     let runs = of(&|replica| matches!(replica.process(), Some(ProcessState::Running { .. })));
     let unknown = of(&|replica| replica.process().is_none());
     vec![
-        (("Total", "total"), count(replicas.len())),
-        (("Valid at coordinator", "valid"), count(valid)),
-        (("Failures at coordinator", "failures"), count(replicas.len() - valid)),
-        (("Connected to coordinator", "in_touch"), count(of(&|replica| replica.is_alive()))),
-        (("Processes found", "processes_found"), count(runs)),
-        (("Processes missing", "processes_missing"), count(replicas.len() - runs - unknown)),
-        (("Processes not reported by an agent", "processes_unknown"), count(unknown)),
+        Fact::new("Total", "total", count(replicas.len())),
+        Fact::new("Valid at coordinator", "valid", count(valid)),
+        Fact::new("Failures at coordinator", "failures", count(replicas.len() - valid)),
+        Fact::new("Connected to coordinator", "in_touch", count(of(&|replica| replica.is_alive()))),
+        Fact::new("Processes found", "processes_found", count(runs)),
+        Fact::new("Processes missing", "processes_missing", count(replicas.len() - runs - unknown)),
+        Fact::new("Processes not reported by an agent", "processes_unknown", count(unknown)),
     ]
 }
 
@@ -173,28 +181,28 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
     let unknown = || Cell::Missing("Unknown");
     let word = |primary: bool| if primary { "Primary" } else { "Mirror" };
     let dbid = replica.dbid().map_or(Cell::Missing("-"), |dbid| u64::from(dbid.0).into());
-    let mut facts: Vec<Fact> = vec![
-        (("Hostname", "hostname"), replica.host().into()),
-        (("Address", "address"), replica.address().into()),
-        (("Datadir", "datadir"), replica.data_dir().into()),
-        (("Port", "port"), port(replica)),
-        (("Dbid", "dbid"), dbid),
-        (("Content", "content"), Cell::Signed(i64::from(replica.shard.0))),
-        (("Instance", "instance"), replica.id().to_string().into()),
-        (("Acts as", "acts_as"), role(replica).into()),
-        (("Current role", "role"), word(replica.is_primary()).into()),
-        (("Preferred role", "preferred_role"), word(replica.prefers_primary()).into()),
-        (("Mirror status", "mirror_status"), mirror_status(pair, replica).into()),
+    let mut facts = vec![
+        Fact::new("Hostname", "hostname", replica.host()),
+        Fact::new("Address", "address", replica.address()),
+        Fact::new("Datadir", "datadir", replica.data_dir()),
+        Fact::new("Port", "port", port(replica)),
+        Fact::new("Dbid", "dbid", dbid),
+        Fact::new("Content", "content", Cell::Signed(i64::from(replica.shard.0))),
+        Fact::new("Instance", "instance", replica.id().to_string()),
+        Fact::new("Acts as", "acts_as", role(replica)),
+        Fact::new("Current role", "role", word(replica.is_primary())),
+        Fact::new("Preferred role", "preferred_role", word(replica.prefers_primary())),
+        Fact::new("Mirror status", "mirror_status", mirror_status(pair, replica)),
     ];
 
     if !replica.client_addresses().is_empty() {
-        facts.push((("Client address", "client_addresses"), client_addresses(replica)));
+        facts.push(Fact::new("Client address", "client_addresses", client_addresses(replica)));
     }
 
     if let Some(ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
-        facts.push((("Recovery type", "recovery_type"), recovery_type(replica).into()));
-        facts.push((("Recovered bytes", "recovered_bytes"), (*done_bytes).into()));
-        facts.push((("Bytes to recover", "total_bytes"), (*total_bytes).into()));
+        facts.push(Fact::new("Recovery type", "recovery_type", recovery_type(replica)));
+        facts.push(Fact::new("Recovered bytes", "recovered_bytes", *done_bytes));
+        facts.push(Fact::new("Bytes to recover", "total_bytes", *total_bytes));
     }
 
     if let Some(status) = replica.status {
@@ -203,19 +211,25 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
         let at = |lsn| {
             if status.is_reachable || replica.is_primary() { Cell::Lsn(lsn) } else { unknown() }
         };
-        facts.push((("Flush Location", "durable_lsn"), at(durable)));
-        facts.push((("Commit Location", "commit_lsn"), at(status.commit.unwrap_or_default())));
-        facts.push((("Replay Location", "applied_lsn"), at(applied)));
+        facts.push(Fact::new("Flush Location", "durable_lsn", at(durable)));
+        facts.push(Fact::new(
+            "Commit Location",
+            "commit_lsn",
+            at(status.commit.unwrap_or_default()),
+        ));
+        facts.push(Fact::new("Replay Location", "applied_lsn", at(applied)));
 
         if !replica.is_primary() {
             let known = status.is_reachable;
             let bytes = |bytes: u64| if known { bytes.into() } else { unknown() };
-            facts.push((
-                ("Bytes remaining to send to mirror", "lag_bytes"),
+            facts.push(Fact::new(
+                "Bytes remaining to send to mirror",
+                "lag_bytes",
                 bytes(status.lag_bytes),
             ));
-            facts.push((
-                ("Bytes received but remain to replay", "replay_bytes"),
+            facts.push(Fact::new(
+                "Bytes received but remain to replay",
+                "replay_bytes",
                 bytes(durable.since(applied)),
             ));
         }
@@ -226,21 +240,21 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
         Some(_) => Cell::Missing("Not found"),
         None => unknown(),
     };
-    facts.push((("PID", "pid"), pid));
+    facts.push(Fact::new("PID", "pid", pid));
 
     let configured = if replica.is_marked_up() { "Up" } else { "Down" };
-    facts.push((("Configuration reports status as", "config_status"), configured.into()));
-    facts.push((("Database status", "status"), replica.health_text().into()));
-    facts.push((("In sync", "in_sync"), replica.in_sync().into()));
-    facts.push((("Excluded until recovered", "held"), replica.is_excluded().into()));
+    facts.push(Fact::new("Configuration reports status as", "config_status", configured));
+    facts.push(Fact::new("Database status", "status", replica.health_text()));
+    facts.push(Fact::new("In sync", "in_sync", replica.in_sync()));
+    facts.push(Fact::new("Excluded until recovered", "held", replica.is_excluded()));
 
     if let Some(state) = pair.state {
-        facts.push((("Epoch", "epoch"), state.epoch.number.into()));
-        facts.push((("Configuration version", "version"), state.version.0.into()));
+        facts.push(Fact::new("Epoch", "epoch", state.epoch.number));
+        facts.push(Fact::new("Configuration version", "version", state.version.0));
     }
 
-    facts.push((("In-sync set", "in_sync_set"), pair.in_sync_set().into()));
-    facts.push((("Status of the content", "note"), pair.note().into()));
+    facts.push(Fact::new("In-sync set", "in_sync_set", pair.in_sync_set()));
+    facts.push(Fact::new("Status of the content", "note", pair.note()));
     facts
 }
 
@@ -287,12 +301,12 @@ pub(super) fn standby(state: &ClusterState) -> Page {
     };
 
     let facts = vec![
-        (("Standby address", "address"), standby.address().into()),
-        (("Standby host", "host"), standby.host().into()),
-        (("Standby data directory", "datadir"), standby.data_dir().into()),
-        (("Standby port", "port"), port(standby)),
-        (("Standby PID", "pid"), pid),
-        (("Standby status", "status"), status),
+        Fact::new("Standby address", "address", standby.address()),
+        Fact::new("Standby host", "host", standby.host()),
+        Fact::new("Standby data directory", "datadir", standby.data_dir()),
+        Fact::new("Standby port", "port", port(standby)),
+        Fact::new("Standby PID", "pid", pid),
+        Fact::new("Standby status", "status", status),
     ];
     page.facts("standby", "Standby coordinator details", facts).rule();
     page.line("-pg_stat_replication").rule();
@@ -304,11 +318,11 @@ pub(super) fn standby(state: &ClusterState) -> Page {
 
     let sync = if status.in_sync { "sync" } else { "not in sync" };
     let facts = vec![
-        (("WAL Sender State", "sender_state"), stream.into()),
-        (("Sync state", "sync_state"), sync.into()),
-        (("Flush Location", "durable_lsn"), Cell::Lsn(status.durable)),
-        (("Replay Location", "applied_lsn"), Cell::Lsn(status.applied.unwrap_or_default())),
-        (("Bytes behind", "lag_bytes"), status.lag_bytes.into()),
+        Fact::new("WAL Sender State", "sender_state", stream),
+        Fact::new("Sync state", "sync_state", sync),
+        Fact::new("Flush Location", "durable_lsn", Cell::Lsn(status.durable)),
+        Fact::new("Replay Location", "applied_lsn", Cell::Lsn(status.applied.unwrap_or_default())),
+        Fact::new("Bytes behind", "lag_bytes", status.lag_bytes),
     ];
     page.facts("replication", UNTITLED, facts);
     page

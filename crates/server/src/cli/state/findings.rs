@@ -58,16 +58,20 @@ pub(in crate::cli) struct Finding {
 impl Finding {
     pub(in crate::cli) fn facts(&self) -> Vec<Fact> {
         let mut facts = vec![
-            (("What", "what"), self.what.as_str().into()),
-            (("Where", "where"), self.place.as_str().into()),
-            (("Since", "since"), self.since.clone().map_or(Cell::Missing("unknown"), Cell::Text)),
-            (("Why", "why"), self.why.as_str().into()),
+            Fact::new("What", "what", &self.what),
+            Fact::new("Where", "where", &self.place),
+            Fact::new(
+                "Since",
+                "since",
+                self.since.clone().map_or(Cell::Missing("unknown"), Cell::Text),
+            ),
+            Fact::new("Why", "why", &self.why),
         ];
         if !self.effects.is_empty() {
-            facts.push((("Means", "effects"), Cell::Lines(self.effects.clone())));
+            facts.push(Fact::new("Means", "effects", Cell::Lines(self.effects.clone())));
         }
 
-        facts.push((("Next", "next"), self.next.as_str().into()));
+        facts.push(Fact::new("Next", "next", &self.next));
         facts
     }
 }

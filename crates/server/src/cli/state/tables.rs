@@ -7,7 +7,7 @@ use outrigger_cluster::internals::placement::Mirroring;
 use outrigger_cluster::internals::{ClusterSettings, listed_settings};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
-use crate::cli::page::{Cell, Label, Page, Row, UNTITLED};
+use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 
 const MIRRORS: &[Label] = &[
     ("Mirror", "mirror"),
@@ -72,7 +72,7 @@ pub(super) fn mirrors(state: &ClusterState) -> CheckedPage {
     });
 
     page.line("Current GPDB mirror list and status");
-    page.facts("mirroring", UNTITLED, vec![(("Type", "type"), kind)]).rule();
+    page.facts("mirroring", UNTITLED, vec![Fact::new("Type", "type", kind)]).rule();
 
     let mut acting = 0_usize;
     let mut failed = 0_usize;
@@ -169,8 +169,8 @@ pub(super) fn configured(state: &ClusterState) -> CheckedPage {
         "segments",
         UNTITLED,
         vec![
-            (("# of up segments, from configuration table", "up"), count(up.len())),
-            (("# of down segments, from configuration table", "down"), count(down.len())),
+            Fact::new("# of up segments, from configuration table", "up", count(up.len())),
+            Fact::new("# of down segments, from configuration table", "down", count(down.len())),
         ],
     );
 
