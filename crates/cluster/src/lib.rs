@@ -113,7 +113,7 @@ pub mod internals {
     pub use crate::service::announcer::Announcer;
     pub use crate::service::application::{Application, ApplicationRequests, ClientRouter};
     pub use crate::service::client_port::{ClientPort, RoutedRequests};
-    pub use crate::service::partition_map_writer::PartitionMapWriter;
+    pub use crate::service::partition_map_writer::{PartitionMapError, PartitionMapWriter};
     pub use crate::service::routing_table::{
         MoveConditions, PrimaryRoute, RoutingTable, RoutingTablePublisher,
     };

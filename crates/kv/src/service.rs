@@ -56,6 +56,21 @@ const MAX_READ_TIME: Duration = Duration::from_secs(60);
 const MAX_PROMOTION_WAIT: Duration = Duration::from_millis(100);
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Why a client may not write at all.
+#[derive(Debug, thiserror::Error)]
+enum WriterError {
+    #[error("this client id is reserved; draw a random one")]
+    ReservedId,
+    #[error("this cluster follows an archive, and is read-only until `outrigger backup promote`")]
+    SecondSite,
+}
+
+impl WriterError {
+    fn into_refusal(self) -> Answer {
+        Answer::Refused { text: self.to_string() }
+    }
+}
+
 pub(crate) struct Service {
     requests_total: metrics::Counter,
     commit_seconds: metrics::Histogram,
@@ -141,7 +156,8 @@ impl Service {
             }
             Request::Settle { client, sequence, .. } => {
                 let client = ClientId(client);
-                self.check_writer(replica, client).map_err(|text| Answer::Failed { text })?;
+                self.check_writer(replica, client)
+                    .map_err(|error| Answer::Failed { text: error.to_string() })?;
                 let settle = Write { client, sequence, op: Op::Settle };
                 append(replica, &[settle], client, sequence).map(AppendedWrite::into_settlement)
             }
@@ -150,8 +166,7 @@ impl Service {
             {
                 // A second site is confirmed only after its promotion, so reject its clients first
                 // instead of making them wait.
-                self.check_writer(replica, ClientId(client))
-                    .map_err(|text| Answer::Refused { text })?;
+                self.check_writer(replica, ClientId(client)).map_err(WriterError::into_refusal)?;
                 Err(Answer::Busy)
             }
             Request::Write { client, sequence, map_version, changes } => {
@@ -179,15 +194,14 @@ impl Service {
     }
 
     /// Rejects writes at a second site, and clients that use the follower's reserved ids.
-    fn check_writer(&self, replica: &Replica, client: ClientId) -> Result<(), String> {
+    fn check_writer(&self, replica: &Replica, client: ClientId) -> Result<(), WriterError> {
         if client.is_reserved() {
-            return Err("this client id is reserved; draw a random one".to_owned());
+            return Err(WriterError::ReservedId);
         }
 
         if !self.is_independent.load(Ordering::Relaxed) {
             if is_following(replica.identity().cluster, &*self.rows) {
-                let text = "this cluster follows an archive, and is read-only until `outrigger backup promote`";
-                return Err(text.to_owned());
+                return Err(WriterError::SecondSite);
             }
             self.is_independent.store(true, Ordering::Relaxed);
         }
@@ -203,7 +217,7 @@ impl Service {
         changes: Vec<Change>,
         level: Option<SyncLevel>,
     ) -> Result<PendingAnswer, Answer> {
-        self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
+        self.check_writer(replica, client).map_err(WriterError::into_refusal)?;
 
         // The guard is held until the record is in the log, so that if the shard reacquires the
         // bucket under a later map, the acquisition is logged after this record.

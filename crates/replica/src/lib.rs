@@ -166,7 +166,7 @@ pub mod internals {
             Absence, AdmissionError, Choice, Fence, FenceError, FencedLog, ForcedRecovery,
             ForcedRecoveryError, ForcedRecoveryRequest, GenerationOutcome, GenerationState,
             HostReport, LogFilesError, Placement, PrimaryHistory, Progress, ReplicaReport, Survey,
-            admit_log, admitted_end, fence_log,
+            Unavailable, admit_log, admitted_end, fence_log,
         };
     }
 

@@ -15,7 +15,8 @@ use outrigger_net::{History, MinInSync};
 use outrigger_replica::internals::Rules;
 use outrigger_replica::internals::generation::{
     Choice, FencedLog, ForcedRecovery, ForcedRecoveryRequest, GenerationOutcome, GenerationState,
-    HostReport, Placement, PrimaryHistory, Progress, ReplicaReport, Survey, admitted_end,
+    HostReport, Placement, PrimaryHistory, Progress, ReplicaReport, Survey, Unavailable,
+    admitted_end,
 };
 use outrigger_wal::{ClusterId, Epoch, EpochEntry, InstanceId, Lsn, ShardId};
 use proptest::prelude::Rng;
@@ -116,7 +117,7 @@ impl World {
         self.random.next_u32() as usize % count
     }
 
-    fn step(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<(), Violation> {
         let host = self.pick(self.hosts.len());
         let other = self.pick(self.hosts.len());
         let attempt = self.pick(2);
@@ -223,7 +224,8 @@ impl World {
         for host in 0..self.hosts.len() {
             let name = host.to_string();
             let is_silent = self.pick(3) == 0;
-            let answer = if is_silent { Err(String::new()) } else { Ok(self.report(host, false)) };
+            let answer =
+                if is_silent { Err(Unavailable::default()) } else { Ok(self.report(host, false)) };
 
             // The administrator may forget a host, or name one that answers.
             if is_silent != (self.pick(8) == 0) {
@@ -332,7 +334,7 @@ impl World {
     }
 
     /// Readmits a host, or else its replica.
-    fn take_back(&mut self, host: usize) -> Result<(), String> {
+    fn take_back(&mut self, host: usize) -> Result<(), Violation> {
         let generation_state = &mut self.hosts[host].generation_state;
         let id = generation_state.latest_started();
         if generation_state.readmit(id) {
@@ -357,21 +359,19 @@ impl World {
         own.log.truncate(usize::try_from(end.0).unwrap());
         own.label = id;
         if own.log.len() < own.known_commit {
-            return Err(format!("host {host} is truncated below its commits"));
+            return Err(Violation::TruncatedBelowCommits { host });
         }
         Ok(())
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), Violation> {
         for (id, generation) in &self.generations {
             let Some((parent, survivors)) = &generation.parent else { continue };
             let Some(parent) = self.generations.get(parent) else { continue };
 
             let kept = common_prefix(&generation.base, &parent.committed);
             if let Some(host) = survivors.iter().find(|it| parent.held.get(it) > Some(&kept)) {
-                return Err(format!(
-                    "{id} lacks a commit that its survivor {host} has acknowledged"
-                ));
+                return Err(Violation::LostCommit { generation: *id, survivor: *host });
             }
         }
 
@@ -382,10 +382,21 @@ impl World {
                 && !generation.lost.contains(host)
         };
         match self.hosts.iter().enumerate().find(works_apart) {
-            Some((host, _)) => Err(format!("host {host} was not named, and works beside {latest}")),
+            Some((host, _)) => Err(Violation::SplitBrain { host, latest: *latest }),
             None => Ok(()),
         }
     }
+}
+
+/// A promise that a walk has broken.
+#[derive(Debug, thiserror::Error)]
+enum Violation {
+    #[error("host {host} is truncated below its commits")]
+    TruncatedBelowCommits { host: usize },
+    #[error("{generation} lacks a commit that its survivor {survivor} has acknowledged")]
+    LostCommit { generation: ClusterId, survivor: usize },
+    #[error("host {host} was not named, and works beside {latest}")]
+    SplitBrain { host: usize, latest: ClusterId },
 }
 
 impl Generation {

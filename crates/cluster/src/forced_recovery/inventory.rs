@@ -166,7 +166,7 @@ impl Inventory {
         for name in rows.hosts.keys() {
             let answer = match self.hosts.get(name) {
                 Some(host) => Ok(host.report(&rows.emptied_shards)),
-                None => Err(self.silent.get(name).cloned().unwrap_or_default()),
+                None => Err(self.silent.get(name).cloned().unwrap_or_default().into()),
             };
             survey.hosts.insert(name.clone(), answer);
         }
@@ -239,7 +239,7 @@ impl HostInventory {
         let report_of = |instance: &InstanceInventory| {
             if is_given_up(instance, emptied) {
                 let reason = "its log was given up when the content began empty".to_owned();
-                return (instance.spec.instance, Err(reason));
+                return (instance.spec.instance, Err(reason.into()));
             }
 
             let report = control_of(instance).map(|control| ReplicaReport {
@@ -247,7 +247,7 @@ impl HostInventory {
                 is_lost: control.is_lost,
                 log: control.log.clone(),
             });
-            (instance.spec.instance, report)
+            (instance.spec.instance, report.map_err(Into::into))
         };
         let replicas = self.instances.iter().map(report_of).collect();
         HostReport { generation_state: self.generation_state.clone(), replicas }

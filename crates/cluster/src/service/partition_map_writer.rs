@@ -21,7 +21,10 @@ pub(crate) struct MapRequest {
 pub enum PartitionMapError {
     /// The coordinator reports a failure, for example because the map has changed meanwhile.
     #[error("{reason}")]
-    Failed { reason: String },
+    Failed {
+        /// The message of the coordinator.
+        reason: String,
+    },
     /// The coordinator's epoch has ended. The map may or may not have been recorded.
     #[error("this process is no longer the coordinator")]
     EpochEnded,

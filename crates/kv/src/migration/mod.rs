@@ -51,12 +51,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_cluster::internals::PartitionMapError;
 use outrigger_net::CodecError;
 use outrigger_wal::{Micros, ShardId};
 use serde::{Deserialize, Serialize};
 
 use self::ownership_check::{OwnershipCheck, Rechecks};
-use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
+use crate::buckets::{Bucket, BucketMove, Buckets, BucketsError, MapVersion, MoveState, MoveStep};
 use crate::encoding::{PROTOCOL, bounded_list, bucket_list, truncated};
 use crate::store::{MoveToken, Ownership, OwnershipChange};
 
@@ -196,6 +197,15 @@ pub(crate) enum MigrationAction {
     Send(ShardId, MigrationRequest),
     /// Record a step in the catalog, and pass the outcome to [`BucketMigration::on_recorded`].
     Record(MoveStep, Vec<BucketMove>),
+}
+
+/// Why a new bucket map is not known to be in the catalog.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecordError {
+    #[error(transparent)]
+    InvalidMap(#[from] BucketsError),
+    #[error(transparent)]
+    Catalog(#[from] PartitionMapError),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -539,11 +549,11 @@ impl BucketMigration {
     }
 
     /// Handles the outcome of the last recorded step.
-    pub(crate) fn on_recorded(&mut self, now: Micros, outcome: Result<(), String>) {
+    pub(crate) fn on_recorded(&mut self, now: Micros, outcome: Result<(), RecordError>) {
         self.now = self.now.max(now);
         self.in_flight = false;
-        if let Err(text) = outcome {
-            return self.fail(text);
+        if let Err(error) = outcome {
+            return self.fail(error.to_string());
         }
         let Some(task) = &mut self.task else { return };
 

@@ -12,7 +12,9 @@ use outrigger_net::internals::rpc::{RpcError, Service};
 use outrigger_wal::{Micros, ShardId};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks};
+use super::{
+    BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks, RecordError,
+};
 use crate::buckets::{BucketMove, Buckets, MapVersion, MoveStep};
 use crate::connection_pool::{ConnectionPool, Purpose};
 use crate::routes::{RouteReceiver, Routes};
@@ -168,10 +170,10 @@ impl Mover {
     }
 
     /// Distributes the rows evenly over the shards of a new cluster.
-    async fn create_map(&self, shards: &[ShardId]) -> Result<(), String> {
-        let map = Buckets::even(shards).map_err(|error| error.to_string())?;
+    async fn create_map(&self, shards: &[ShardId]) -> Result<(), RecordError> {
+        let map = Buckets::even(shards)?;
         let map = map.to_partition_map(0);
-        self.writer.replace(None, map).await.map_err(|error| error.to_string())
+        Ok(self.writer.replace(None, map).await?)
     }
 
     /// Records a step in the catalog.
@@ -180,17 +182,17 @@ impl Mover {
         routes: &Routes,
         step: MoveStep,
         moves: &[BucketMove],
-    ) -> Result<(), String> {
+    ) -> Result<(), RecordError> {
         let Some(mut map) = routes.buckets.as_deref().cloned() else { return Ok(()) };
         let known = map.version().0;
         let first = PartitionMap::first_version(self.epoch);
-        map.take_step(step, moves, MapVersion(first)).map_err(|error| error.to_string())?;
+        map.take_step(step, moves, MapVersion(first))?;
 
         let progress = routes.partition_map.as_ref().and_then(|map| map.moves);
         let planned = progress.map_or(moves.len(), |progress| progress.planned as usize);
         let planned = u32::try_from(planned).unwrap_or(u32::MAX);
         let map = map.to_partition_map(planned);
-        self.writer.replace(Some(known), map).await.map_err(|error| error.to_string())
+        Ok(self.writer.replace(Some(known), map).await?)
     }
 
     /// Sends a request to the acting primary of a shard.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, Role};
-use outrigger_replica::internals::generation::{GenerationState, ReplicaReport};
+use outrigger_replica::internals::generation::{GenerationState, ReplicaReport, Unavailable};
 use outrigger_replica::internals::voters::{MemberKind, RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
@@ -74,7 +74,7 @@ pub struct Description {
     pub(super) waits_for_apply: bool,
     pub(super) generation_state: GenerationState,
     /// Its replica, or why that cannot be used; `None` if it is empty, or is still finding out.
-    pub(super) replica: Option<Result<ReplicaReport, String>>,
+    pub(super) replica: Option<Result<ReplicaReport, Unavailable>>,
     /// Whether its log has any record, as far as it can tell.
     pub(super) holds_log: bool,
     /// As what it adds itself to a group; `None` if it has not opted in to joins.

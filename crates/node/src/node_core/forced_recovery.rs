@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind};
 use outrigger_replica::internals::generation::{
     self, Choice, ForcedRecovery, ForcedRecoveryError, ForcedRecoveryRequest, HostReport,
-    Placement, Progress, ReplicaReport,
+    Placement, Progress, ReplicaReport, Unavailable,
 };
 use outrigger_replica::internals::voters::{RegisterValue, VoterList};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
@@ -572,7 +572,8 @@ fn survey_of(
 
     let mut hosts = BTreeMap::new();
     for address in members.union(lost) {
-        hosts.insert(address.clone(), Err("no node of this group is at its address".to_owned()));
+        let absent = Unavailable::new("no node of this group is at its address");
+        hosts.insert(address.clone(), Err(absent));
     }
     for (address, node) in nodes {
         hosts.insert(address.clone(), Ok(host_report(node)));

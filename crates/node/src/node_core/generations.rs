@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use outrigger_replica::internals::generation::{
-    Fence, FenceError, GenerationOutcome, GenerationState, ReplicaReport,
+    Fence, FenceError, GenerationOutcome, GenerationState, ReplicaReport, Unavailable,
 };
 use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_wal::ClusterId;
@@ -219,17 +219,17 @@ impl NodeCore {
 
     /// Returns the replica's report for a forced recovery; `None` if the node is empty, is still
     /// reading its log, or is entering a generation.
-    pub(super) fn replica_report(&self) -> Option<Result<ReplicaReport, String>> {
+    pub(super) fn replica_report(&self) -> Option<Result<ReplicaReport, Unavailable>> {
         let generation = self.group()?;
         let is_lost = self.replica().is_some_and(|replica| replica.position.is_lost);
 
         match &self.phase {
             Phase::BetweenGenerations(GenerationChange::Waiting(report)) => {
-                Some(report.clone().map_err(|error| error.to_string()))
+                Some(report.clone().map_err(Unavailable::new))
             }
             Phase::BetweenGenerations(_) => None,
             _ => Some(match self.corruption() {
-                Some(error) => Err(error.to_string()),
+                Some(error) => Err(Unavailable::new(error)),
                 None => Ok(ReplicaReport { generation, is_lost, log: None }),
             }),
         }

@@ -115,8 +115,8 @@ mod tests {
         settings: ReplicaSettings,
     }
 
-    fn read(text: &str) -> Result<ReplicaSettings, String> {
-        toml::from_str::<File>(text).map(|file| file.settings).map_err(|error| error.to_string())
+    fn read(text: &str) -> Result<ReplicaSettings, toml::de::Error> {
+        toml::from_str::<File>(text).map(|file| file.settings)
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
             ("slot_at_limit = 1", "is not one of `drop` `pause_writes`"),
             ("compress_level = -1", "is not a whole number"),
         ] {
-            let error = read(text).unwrap_err();
+            let error = read(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

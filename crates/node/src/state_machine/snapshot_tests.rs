@@ -153,22 +153,22 @@ struct Extended<T> {
     kept: u8,
 }
 
-fn load_without_field<T: Held>(added: T) -> Result<Known, String> {
-    load(save(Extended { added, kept: 1 }).path()).map_err(|error| error.to_string())
+fn load_without_field<T: Held>(added: T) -> Result<Known, StoreError> {
+    load(save(Extended { added, kept: 1 }).path())
 }
 
 #[test]
 fn an_unknown_field_is_skipped_only_if_it_is_empty_or_zero() {
     for empty in [json!(null), json!(false), json!(0), json!(0.0), json!(""), json!([]), json!({})]
     {
-        assert_eq!(load_without_field(empty), Ok(Known { kept: 1 }));
+        assert_eq!(load_without_field(empty).unwrap(), Known { kept: 1 });
     }
-    assert_eq!(load_without_field(Bytes::new()), Ok(Known { kept: 1 }));
+    assert_eq!(load_without_field(Bytes::new()).unwrap(), Known { kept: 1 });
 
     let filled = [json!(true), json!(-1), json!(0.5), json!("a"), json!([0]), json!({"a": 0})];
     let others = [load_without_field(u128::MAX), load_without_field(Bytes::from("\0"))];
     for loaded in filled.map(load_without_field).into_iter().chain(others) {
-        let error = loaded.unwrap_err();
+        let error = loaded.unwrap_err().to_string();
         assert!(error.contains("`Known` has no field `added`"), "{error}");
     }
 }

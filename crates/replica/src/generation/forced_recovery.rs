@@ -26,13 +26,34 @@ pub struct ForcedRecoveryRequest {
     pub excluded: BTreeSet<InstanceId>,
 }
 
+/// Why a forced recovery has no report of a host or a replica.
+///
+/// The reason comes from another process and is only shown to the administrator, so it is a text.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{0}")]
+#[serde(transparent)]
+pub struct Unavailable(String);
+
+impl Unavailable {
+    /// Keeps the message of `reason`.
+    pub fn new(reason: impl fmt::Display) -> Self {
+        Self(reason.to_string())
+    }
+}
+
+impl From<String> for Unavailable {
+    fn from(reason: String) -> Self {
+        Self(reason)
+    }
+}
+
 /// What a host has answered.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct HostReport {
     /// Its generation, and the fences that it has accepted.
     pub generation_state: GenerationState,
     /// Each of its replicas, or why that cannot be read.
-    pub replicas: BTreeMap<InstanceId, Result<ReplicaReport, String>>,
+    pub replicas: BTreeMap<InstanceId, Result<ReplicaReport, Unavailable>>,
 }
 
 /// The place of a replica.
@@ -50,7 +71,7 @@ pub struct Placement {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Survey {
     /// Each host with its answer, or why there is none.
-    pub hosts: BTreeMap<String, Result<HostReport, String>>,
+    pub hosts: BTreeMap<String, Result<HostReport, Unavailable>>,
     /// All replicas. Of two with equal logs, the earlier one becomes primary.
     pub replicas: Vec<Placement>,
 }
@@ -339,7 +360,7 @@ impl ForcedRecovery {
 
         let report = match host.replicas.get(&place.instance) {
             Some(Ok(report)) => report,
-            Some(Err(reason)) => return Err(unreadable(reason)),
+            Some(Err(Unavailable(reason))) => return Err(unreadable(reason)),
             None => return Err(unreadable("its host does not know it")),
         };
 
@@ -372,7 +393,7 @@ fn find_survivors(
     for (host, answer) in survey.hosts.iter().filter(|(host, _)| !lost.contains(*host)) {
         match answer {
             Ok(report) => drop(survivors.insert(host.clone(), &report.generation_state)),
-            Err(reason) if rules.enforces(Rule::S11Name) => {
+            Err(Unavailable(reason)) if rules.enforces(Rule::S11Name) => {
                 return Err(ForcedRecoveryError::Silent {
                     host: host.clone(),
                     reason: reason.clone(),

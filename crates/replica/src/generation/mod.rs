@@ -38,6 +38,7 @@ pub use admission::{AdmissionError, PrimaryHistory, admit_log, admitted_end};
 pub use error::ForcedRecoveryError;
 pub use fenced_log::{FencedLog, LogFilesError, ReplicaReport, fence_log};
 pub use forced_recovery::{
-    Absence, Choice, ForcedRecovery, ForcedRecoveryRequest, HostReport, Placement, Progress, Survey,
+    Absence, Choice, ForcedRecovery, ForcedRecoveryRequest, HostReport, Placement, Progress,
+    Survey, Unavailable,
 };
 pub use generation_state::{Fence, FenceError, GenerationOutcome, GenerationState};

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::internals::PartitionMap;
+use outrigger_cluster::internals::{PartitionMap, PartitionMapError};
 use outrigger_replica::StateStore;
 use outrigger_wal::{ClusterId, Lsn, Micros, Record, RecordFlag, ShardId};
 
 use super::super::handler::ownership_reply;
-use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks};
+use super::super::{
+    BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks, RecordError,
+};
 use crate::buckets::{Bucket, BucketCount, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::store::{
     ClientId, MemoryStore, MoveToken, Op, Ownership, OwnershipChange, Rows, Write, WriteStatus,
@@ -285,9 +287,14 @@ impl World {
         self.shards.pop();
     }
 
-    fn record(&mut self, step: MoveStep, moves: &[BucketMove], epoch: u64) -> Result<(), String> {
+    fn record(
+        &mut self,
+        step: MoveStep,
+        moves: &[BucketMove],
+        epoch: u64,
+    ) -> Result<(), RecordError> {
         let mut map = self.map.clone();
-        map.take_step(step, moves, MapVersion(epoch << 32)).map_err(|error| error.to_string())?;
+        map.take_step(step, moves, MapVersion(epoch << 32))?;
         assert!(map.version() > self.map.version());
 
         if step == MoveStep::FinishHandoff {
@@ -377,7 +384,7 @@ impl World {
                 });
             }
             Some(MigrationAction::Record(..)) => {
-                zombie.mover.on_recorded(self.now, Err("deposed".to_owned()))
+                zombie.mover.on_recorded(self.now, Err(PartitionMapError::EpochEnded.into()))
             }
         }
     }
