@@ -5,12 +5,13 @@
 
 use clap::{Args, ValueEnum};
 use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::Role;
 use outrigger_cluster::internals::{HistoryEntry, SyncMode};
 use serde_json::Value;
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row, UNTITLED, columns};
-use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
+use super::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
 use super::time::utc;
 use crate::output::print_json;
 use crate::{Error, Verdict};
@@ -27,6 +28,8 @@ const SLOTS: &[Label] = columns!(
     gp_segment_id slot_name plugin slot_type datoid database temporary active active_pid xmin
     catalog_xmin restart_lsn confirmed_flush_lsn
 );
+/// The value of a column that has no counterpart here.
+const NULL: Cell = Cell::Missing("");
 /// WarehousePG's name for the connection of every mirror.
 const WALRECEIVER: &str = "gp_walreceiver";
 /// WarehousePG's name for the replication slot of every primary.
@@ -81,120 +84,101 @@ impl Catalog {
     }
 }
 
-fn empty() -> Cell {
-    Cell::Missing("")
-}
-
-fn number(number: u16) -> Cell {
-    u64::from(number).into()
-}
-
-/// Returns the shard as a number.
-fn segment(replica: &ReplicaEntry<'_>) -> Cell {
-    Cell::Signed(i64::from(replica.shard.0))
-}
-
 fn configuration(state: &ClusterState) -> Vec<Row> {
     let mut replicas: Vec<_> = pairs(state).into_iter().flat_map(|pair| pair.replicas).collect();
     replicas.sort_by_key(ReplicaEntry::dbid);
-    let row = |replica: &ReplicaEntry<'_>| {
-        let letter = |primary: bool| if primary { "p" } else { "m" };
-
-        // WarehousePG always shows these values for the catalog's own shard, where they mean
-        // nothing.
-        let mode = match (replica.shard, replica.is_primary()) {
-            (CATALOG, true) => SyncMode::NotInSync,
-            (CATALOG, false) => SyncMode::InSync,
-            _ => replica.sync_mode(),
-        };
-
-        Row::new([
-            replica.dbid().map_or_else(empty, |dbid| number(dbid.0)),
-            segment(replica),
-            letter(replica.is_primary()).into(),
-            letter(replica.prefers_primary()).into(),
-            mode.letter().to_string().into(),
-            replica.up_status().letter().to_string().into(),
-            number(replica.port()),
-            replica.host().into(),
-            replica.address().into(),
-            replica.data_dir().into(),
-        ])
-    };
-    replicas.iter().map(row).collect()
+    replicas.iter().map(configuration_row).collect()
 }
 
-fn history(rows: &[HistoryEntry]) -> Vec<Row> {
-    let row = |row: &HistoryEntry| {
-        // WarehousePG lists an event of the whole cluster under dbid 0.
-        let dbid = row.dbid.map_or(0, |dbid| dbid.0);
-        Row::new([utc(row.at).into(), number(dbid), row.description.as_str().into()])
+fn configuration_row(replica: &ReplicaEntry<'_>) -> Row {
+    let role = if replica.is_primary() { Role::Primary } else { Role::Mirror };
+
+    // WarehousePG always shows these values for the catalog's own shard, where they mean nothing.
+    let mode = match (replica.shard, role) {
+        (CATALOG, Role::Primary) => SyncMode::NotInSync,
+        (CATALOG, Role::Mirror) => SyncMode::InSync,
+        _ => replica.sync_mode(),
     };
-    rows.iter().map(row).collect()
+
+    Row::new([
+        replica.dbid().map_or(NULL, Cell::from),
+        replica.shard.into(),
+        role.letter().to_string().into(),
+        replica.preferred_role().letter().to_string().into(),
+        mode.letter().to_string().into(),
+        replica.up_status().letter().to_string().into(),
+        replica.port().into(),
+        replica.host().into(),
+        replica.address().into(),
+        replica.data_dir().into(),
+    ])
 }
 
-/// Returns the replication streams, as far as the replicas' reports show them. A replica writes and
-/// syncs in one step, so its write location equals its flush location.
+fn history(entries: &[HistoryEntry]) -> Vec<Row> {
+    entries.iter().map(history_row).collect()
+}
+
+fn history_row(entry: &HistoryEntry) -> Row {
+    // WarehousePG lists an event of the whole cluster under dbid 0.
+    let dbid = entry.dbid.map_or(0, |dbid| dbid.0);
+    Row::new([utc(entry.at).into(), dbid.into(), entry.description.as_str().into()])
+}
+
+/// Returns the replication streams, as far as the replicas' reports show them.
 fn replication(state: &ClusterState) -> Vec<Row> {
-    let mut rows = Vec::new();
-    for pair in pairs(state) {
-        for replica in pair.mirrors() {
-            let Some((stream, status)) = replica.stream_state().zip(replica.status) else {
-                continue;
-            };
-
-            let sync = if status.in_sync { "sync" } else { "async" };
-            let at = |known: bool, lsn| if known { Cell::Lsn(lsn) } else { empty() };
-            rows.push(Row::new([
-                segment(replica),
-                empty(),
-                empty(),
-                empty(),
-                WALRECEIVER.into(),
-                replica.address().into(),
-                replica.host().into(),
-                empty(),
-                empty(),
-                empty(),
-                stream.into(),
-                empty(),
-                Cell::Lsn(status.durable),
-                Cell::Lsn(status.durable),
-                at(status.is_reachable, status.applied.unwrap_or_default()),
-                u64::from(status.in_sync).into(),
-                sync.into(),
-                "none".into(),
-            ]));
-        }
-    }
-
-    rows
+    pairs(state).iter().flat_map(Pair::mirrors).filter_map(replication_row).collect()
 }
 
-/// Returns the replicas for which log is retained.
-fn slots(state: &ClusterState) -> Vec<Row> {
-    let mut rows = Vec::new();
-    for pair in pairs(state) {
-        for replica in pair.mirrors().filter(|replica| replica.status.is_some()) {
-            rows.push(Row::new([
-                segment(replica),
-                SLOT.into(),
-                empty(),
-                "physical".into(),
-                empty(),
-                empty(),
-                false.into(),
-                replica.stream_state().is_some().into(),
-                empty(),
-                empty(),
-                empty(),
-                Cell::Lsn(replica.durable()),
-                empty(),
-            ]));
-        }
-    }
+fn replication_row(mirror: &ReplicaEntry<'_>) -> Option<Row> {
+    let stream = mirror.stream_state()?;
+    let status = mirror.status?;
+    let replayed =
+        if status.is_reachable { status.applied.unwrap_or_default().into() } else { NULL };
+    let sync_state = if status.in_sync { "sync" } else { "async" };
 
-    rows
+    let values = [
+        ("gp_segment_id", mirror.shard.into()),
+        ("application_name", WALRECEIVER.into()),
+        ("client_addr", mirror.address().into()),
+        ("client_hostname", mirror.host().into()),
+        ("state", stream.as_str().into()),
+        // A replica writes and syncs in one step, so these two locations are the same.
+        ("write_location", status.durable.into()),
+        ("flush_location", status.durable.into()),
+        ("replay_location", replayed),
+        ("sync_priority", u64::from(status.in_sync).into()),
+        ("sync_state", sync_state.into()),
+        ("sync_error", "none".into()),
+    ];
+    Some(sparse_row(REPLICATION, &values))
+}
+
+/// Returns the replicas for which log is retained: all mirrors in the configuration of their shard.
+fn slots(state: &ClusterState) -> Vec<Row> {
+    let pairs = pairs(state);
+    let mirrors = pairs.iter().flat_map(Pair::mirrors);
+    mirrors.filter(|mirror| mirror.status.is_some()).map(slot_row).collect()
+}
+
+fn slot_row(mirror: &ReplicaEntry<'_>) -> Row {
+    let values = [
+        ("gp_segment_id", mirror.shard.into()),
+        ("slot_name", SLOT.into()),
+        ("slot_type", "physical".into()),
+        ("temporary", false.into()),
+        ("active", mirror.stream_state().is_some().into()),
+        ("restart_lsn", mirror.durable().into()),
+    ];
+    sparse_row(SLOTS, &values)
+}
+
+/// Returns a row with these values in the columns of their names, and null in all others.
+fn sparse_row(columns: &[Label], values: &[(&str, Cell)]) -> Row {
+    debug_assert!(values.iter().all(|(name, _)| columns.iter().any(|(title, _)| title == name)));
+
+    Row::new(columns.iter().map(|(title, _)| {
+        values.iter().find(|(name, _)| name == title).map_or(NULL, |(_, value)| value.clone())
+    }))
 }
 
 #[cfg(test)]
@@ -219,8 +203,7 @@ mod tests {
         assert_eq!(
             (of(0, "mode"), of(5, "mode")),
             ("n".into(), "s".into()),
-            "always the same for the \
-             catalog"
+            "always the same for the catalog"
         );
         assert_eq!((of(1, "mode"), of(1, "status")), ("s".into(), "u".into()));
         assert!(rows.iter().all(|row| row.cells.len() == CONFIGURATION.len()));

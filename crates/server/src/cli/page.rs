@@ -1,12 +1,15 @@
 //! The output of a command: lines, values and tables, printed as text or as one JSON object.
 //!
-//! Both forms hold the same values, and nothing is shortened.
+//! A command collects its output in a [`Page`], and `--json` only chooses how that is printed. So
+//! both forms hold the same values, and neither is shortened. On a terminal, [`OutputStyle`] adds
+//! colours and wraps what is too wide.
 
 use std::time::Duration;
 
 use anstyle::Style;
 use comfy_table::{Table as Grid, presets};
-use outrigger_wal::Lsn;
+use outrigger_cluster::internals::Dbid;
+use outrigger_wal::{Lsn, ShardId};
 use serde_json::{Map, Value, json};
 
 use super::time::rough_duration;
@@ -60,6 +63,36 @@ impl From<u64> for Cell {
     }
 }
 
+impl From<u16> for Cell {
+    fn from(number: u16) -> Self {
+        Self::Number(number.into())
+    }
+}
+
+impl From<usize> for Cell {
+    fn from(count: usize) -> Self {
+        Self::Number(count as u64)
+    }
+}
+
+impl From<Dbid> for Cell {
+    fn from(dbid: Dbid) -> Self {
+        dbid.0.into()
+    }
+}
+
+impl From<ShardId> for Cell {
+    fn from(shard: ShardId) -> Self {
+        Self::Signed(shard.0.into())
+    }
+}
+
+impl From<Lsn> for Cell {
+    fn from(lsn: Lsn) -> Self {
+        Self::Lsn(lsn)
+    }
+}
+
 impl From<bool> for Cell {
     fn from(flag: bool) -> Self {
         Self::Flag(flag)
@@ -67,6 +100,24 @@ impl From<bool> for Cell {
 }
 
 impl Cell {
+    /// A value that does not apply.
+    pub(super) const DASH: Self = Self::Missing("-");
+    /// A value that has not been reported, in WarehousePG's spelling.
+    pub(super) const UNKNOWN: Self = Self::Missing("Unknown");
+
+    /// Returns the value, or a missing one that is printed as `placeholder`.
+    pub(super) fn or_missing(value: Option<impl Into<Self>>, placeholder: &'static str) -> Self {
+        value.map_or(Self::Missing(placeholder), Into::into)
+    }
+
+    pub(super) fn or_dash(value: Option<impl Into<Self>>) -> Self {
+        value.map_or(Self::DASH, Into::into)
+    }
+
+    pub(super) fn or_unknown(value: Option<impl Into<Self>>) -> Self {
+        value.map_or(Self::UNKNOWN, Into::into)
+    }
+
     pub(super) fn text(&self) -> String {
         match self {
             Self::Lines(lines) => lines.join("\n"),
@@ -136,6 +187,12 @@ impl Row {
 
     pub(super) fn bad_if(self, bad: bool) -> Self {
         Self { bad, ..self }
+    }
+
+    /// Names each cell after its column.
+    fn facts(&self, columns: &[Label]) -> Vec<Fact> {
+        let cells = columns.iter().zip(&self.cells);
+        cells.map(|(&(title, key), cell)| Fact::new(title, key, cell.clone())).collect()
     }
 }
 
@@ -221,11 +278,9 @@ impl Page {
     }
 
     fn print_within(&self, width: Option<usize>) -> Result<(), Error> {
+        let text = self.render(OutputStyle { colours: Colours::of_stdout(), width });
         let mut lines = Lines::new();
-        lines.text(format_args!(
-            "{}",
-            self.render(OutputStyle { colours: Colours::of_stdout(), width })
-        ))?;
+        lines.text(format_args!("{text}"))?;
         lines.finish()
     }
 
@@ -238,8 +293,8 @@ impl Page {
         self.render(OutputStyle { colours: Colours::Off, width })
     }
 
-    fn render(&self, look: OutputStyle) -> String {
-        self.parts.iter().map(|part| look.part(part)).collect::<Vec<_>>().join("\n")
+    fn render(&self, style: OutputStyle) -> String {
+        self.parts.iter().map(|part| style.part(part)).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the page as one JSON object.
@@ -262,22 +317,27 @@ impl Page {
                     object.insert((*key).to_owned(), blocks.collect());
                 }
                 Part::Rows { key, columns, rows, .. } => {
-                    let row = |row: &Row| {
-                        let names = columns.iter().map(|(_, key)| (*key).to_owned());
-                        let mut found: Map<_, _> =
-                            names.zip(row.cells.iter().map(Cell::json)).collect();
-                        if rows.iter().any(|row| row.bad) {
-                            found.insert("bad".to_owned(), json!(row.bad));
-                        }
-                        Value::Object(found)
-                    };
-                    object.insert((*key).to_owned(), rows.iter().map(row).collect());
+                    object.insert((*key).to_owned(), objects_of(columns, rows));
                 }
             }
         }
 
         object
     }
+}
+
+/// Returns one object for each row. If any row needs attention, all of them get the key `bad`.
+fn objects_of(columns: &[Label], rows: &[Row]) -> Value {
+    let has_bad_row = rows.iter().any(|row| row.bad);
+    let mut objects = Vec::new();
+    for row in rows {
+        let mut object = object_of(&row.facts(columns));
+        if has_bad_row {
+            object.insert("bad".to_owned(), json!(row.bad));
+        }
+        objects.push(Value::Object(object));
+    }
+    Value::Array(objects)
 }
 
 fn object_of(facts: &[Fact]) -> Map<String, Value> {
@@ -305,18 +365,24 @@ struct OutputStyle {
 
 impl OutputStyle {
     fn part(self, part: &Part) -> String {
-        let titled = |title: &str, text: &str| match title {
-            UNTITLED => text.to_owned(),
-            title => format!("{}\n{text}", self.line(colour::TITLE, title)),
-        };
-
         match part {
             Part::Line(text) => wrap(text, 0, self.width),
             Part::Remark { key, text } => self.line(style_of(key), text),
             Part::Rule => self.rule(),
-            Part::Facts { title, facts, .. } => titled(title, &self.facts(facts)),
-            Part::Blocks { blocks, .. } => self.blocks(blocks.iter().map(|it| self.facts(it))),
-            Part::Rows { title, columns, rows, .. } => titled(title, &self.table(columns, rows)),
+            Part::Facts { title, facts, .. } => self.titled(title, &self.facts(facts)),
+            Part::Blocks { blocks, .. } => {
+                self.blocks(blocks.iter().map(|block| self.facts(block)))
+            }
+            Part::Rows { title, columns, rows, .. } => {
+                self.titled(title, &self.table(columns, rows))
+            }
+        }
+    }
+
+    fn titled(self, title: &str, text: &str) -> String {
+        match title {
+            UNTITLED => text.to_owned(),
+            title => format!("{}\n{text}", self.line(colour::TITLE, title)),
         }
     }
 
@@ -333,21 +399,24 @@ impl OutputStyle {
     }
 
     fn facts(self, facts: &[Fact]) -> String {
-        let width = facts.iter().map(|fact| fact.title.len()).max().unwrap_or(0);
-        let line = |Fact { title, key, value }: &Fact| {
-            let label = format!("   {title:width$} =");
-            let indent = label.len() + 1;
-            let value = value.text().replace('\n', &format!("\n{:indent$}", ""));
-            let text = wrap(&format!("{label} {value}"), indent, self.width);
+        let title_width = facts.iter().map(|fact| fact.title.len()).max().unwrap_or(0);
+        facts.iter().map(|fact| self.fact(fact, title_width)).collect::<Vec<_>>().join("\n")
+    }
 
-            match text.split_once("= ") {
-                Some((label, value)) => {
-                    format!("{label}= {}", self.colours.paint(style_of(key), value))
-                }
-                None => text,
+    /// Returns `title = value`, with further lines of the value aligned below the first.
+    fn fact(self, fact: &Fact, title_width: usize) -> String {
+        let label = format!("   {:title_width$} =", fact.title);
+        let indent = label.len() + 1;
+        let value = fact.value.text().replace('\n', &format!("\n{:indent$}", ""));
+        let text = wrap(&format!("{label} {value}"), indent, self.width);
+
+        // The colour is added after wrapping, because its escape codes would count as columns.
+        match text.split_once("= ") {
+            Some((label, value)) => {
+                format!("{label}= {}", self.colours.paint(style_of(fact.key), value))
             }
-        };
-        facts.iter().map(line).collect::<Vec<_>>().join("\n")
+            None => text,
+        }
     }
 
     /// Wraps the cells of a table that is too wide. If that is not enough, each row becomes a list.
@@ -378,10 +447,7 @@ impl OutputStyle {
     }
 
     fn row_as_facts(self, columns: &[Label], row: &Row) -> String {
-        let cells = columns.iter().zip(row.cells.iter().cloned());
-        let facts: Vec<_> =
-            cells.map(|(&(title, key), cell)| Fact::new(title, key, cell)).collect();
-        let text = self.facts(&facts);
+        let text = self.facts(&row.facts(columns));
         if row.bad {
             format!("{text}\n   {}", self.colours.paint(colour::BAD, BAD_ROW_MARK))
         } else {
@@ -393,12 +459,8 @@ impl OutputStyle {
 /// Narrows the widest columns until a table fits. Returns `None` if that would split a word.
 fn column_widths(rows: &[Vec<String>], terminal_width: usize) -> Option<Vec<usize>> {
     let count = rows.iter().map(Vec::len).max()?;
-    let measure = |size: fn(&str) -> usize| -> Vec<usize> {
-        let cells = |column| rows.iter().filter_map(move |row| row.get(column));
-        (0..count).map(|column| cells(column).map(|text| size(text)).fold(1, usize::max)).collect()
-    };
-    let narrowest = measure(longest_word);
-    let mut widths = measure(wrap::columns);
+    let narrowest = measure_columns(rows, count, longest_word);
+    let mut widths = measure_columns(rows, count, wrap::columns);
 
     // Two spaces separate the columns, and three come before the first one.
     while widths.iter().sum::<usize>() + 2 * count + 1 > terminal_width {
@@ -406,6 +468,17 @@ fn column_widths(rows: &[Vec<String>], terminal_width: usize) -> Option<Vec<usiz
         *shrinkable.map(|(width, _)| width).max()? -= 1;
     }
     Some(widths)
+}
+
+/// Returns the largest `size` of a cell in each of the first `count` columns.
+fn measure_columns(rows: &[Vec<String>], count: usize, size: fn(&str) -> usize) -> Vec<usize> {
+    let mut widths = vec![1; count];
+    for row in rows {
+        for (width, text) in widths.iter_mut().zip(row) {
+            *width = size(text).max(*width);
+        }
+    }
+    widths
 }
 
 #[cfg(test)]

@@ -1,102 +1,100 @@
 //! The archive in `outrigger state`: its lag, restorable moments, verification and last error.
+//!
+//! A cluster may write one archive and, as a second site, follow another. An upload that hangs
+//! reports no error, so an archive also has a problem if it merely stands still for too long.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use humantime::format_duration;
-use outrigger_archive::{Failure, Time};
+use outrigger_archive::{Failure, Location, Time};
 use outrigger_cluster::internals::ArchiveReport;
 
-use crate::cli::page::{Cell, Fact, Label, Page};
+use super::findings::Finding;
+use super::findings::wording::unix_moment;
+use crate::cli::page::{Cell, Fact, Page};
 
 /// An archive is late if it is this much older than three of its intervals.
 const GRACE: Duration = Duration::from_secs(60);
 
 /// A problem of the archive, or of a second site.
 pub(in crate::cli) struct Problem {
-    pub(super) what: &'static str,
-    pub(super) url: String,
-    pub(super) since: Time,
-    pub(super) reason: String,
-    pub(super) next: &'static str,
+    what: &'static str,
+    url: String,
+    since: Time,
+    reason: String,
+    next: &'static str,
 }
 
-fn time(moment: Option<Time>) -> Cell {
-    moment.map_or(Cell::Missing("not known yet"), |time| time.to_string().into())
-}
-
-/// Returns the facts that a written and a followed archive share. `label` names the `moment`.
-fn progress_facts(
-    report: &ArchiveReport,
-    url: &str,
-    label: Label,
-    moment: Option<Time>,
-    lag_bytes: u64,
-    failure: Option<&Failure>,
-) -> Vec<Fact> {
-    let age = match moment {
-        Some(_) => Cell::Seconds(report.age(moment).as_secs()),
-        None => Cell::Missing("-"),
-    };
-    let last_error = match failure {
-        Some(failure) => {
-            let began = if failure.is_over { "over; it began at" } else { "since" };
-            format!("{began} {}: {}", failure.since, failure.cause).into()
-        }
-        None => Cell::Missing("none"),
-    };
-
-    vec![
-        Fact::new("URL", "url", url),
-        Fact::new(label.0, label.1, time(moment)),
-        Fact::new("Age of that moment", "age_seconds", age),
-        Fact::new("Lag in bytes", "lag_bytes", lag_bytes),
-        Fact::new("Last error", "last_error", last_error),
-    ]
+impl Problem {
+    pub(super) fn into_finding(self, now: SystemTime) -> Finding {
+        let since = Some(unix_moment(Duration::from_micros(self.since.0), now));
+        Finding { since, ..Finding::new(self.what, self.url, self.reason, self.next) }
+    }
 }
 
 /// Adds the facts of the archives that the cluster writes and follows.
 pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
     if let Some(location) = &report.settings.location {
-        let mut facts = progress_facts(
-            report,
-            &location.url,
-            ("Newest restorable moment", "restorable_until"),
-            report.restorable_until(),
-            report.shards.iter().map(|shard| shard.archive.lag_bytes).sum(),
-            report.archive_failure(),
-        );
-
-        let options = &report.settings.options;
-        let verified = &report.verification;
-        facts.extend([
-            Fact::new(
-                "Oldest restorable moment",
-                "restorable_from",
-                time(verified.restorable_from),
-            ),
-            Fact::new("Last verified", "verified_at", time(verified.verified_at)),
-            Fact::new("Last read in full", "read_at", time(verified.read_at)),
-            Fact::new("Encrypted", "encrypted", location.key_file.is_some()),
-            Fact::new("Interval", "interval", format_duration(options.interval).to_string()),
-            Fact::new("Keeps", "keep_seconds", Cell::Seconds(options.keep.as_secs())),
-        ]);
-        page.rule().facts("archive", "Archive", facts);
+        page.rule().facts("archive", "Archive", written_facts(report, location));
     }
-
     if let Some(follow) = &report.settings.follow {
-        let facts = progress_facts(
-            report,
-            &follow.location.url,
-            ("Has every commit before", "complete_until"),
-            report.followed_until(),
-            report.shards.iter().map(|shard| shard.follow.lag_bytes).sum(),
-            report.follow_failure(),
-        );
+        let facts = followed_facts(report, &follow.location);
         page.rule().facts("follow", "Second site (read-only)", facts);
     }
 }
 
-/// Returns the errors that last, and else the moments that are too old.
+fn written_facts(report: &ArchiveReport, location: &Location) -> Vec<Fact> {
+    let until = report.restorable_until();
+    let lag_bytes: u64 = report.shards.iter().map(|shard| shard.archive.lag_bytes).sum();
+    let options = &report.settings.options;
+    let verified = &report.verification;
+
+    vec![
+        Fact::new("URL", "url", &location.url),
+        Fact::new("Newest restorable moment", "restorable_until", time(until)),
+        Fact::new("Age of that moment", "age_seconds", age(report, until)),
+        Fact::new("Lag in bytes", "lag_bytes", lag_bytes),
+        Fact::new("Last error", "last_error", last_error(report.archive_failure())),
+        Fact::new("Oldest restorable moment", "restorable_from", time(verified.restorable_from)),
+        Fact::new("Last verified", "verified_at", time(verified.verified_at)),
+        Fact::new("Last read in full", "read_at", time(verified.read_at)),
+        Fact::new("Encrypted", "encrypted", location.key_file.is_some()),
+        Fact::new("Interval", "interval", format_duration(options.interval).to_string()),
+        Fact::new("Keeps", "keep_seconds", Cell::Seconds(options.keep.as_secs())),
+    ]
+}
+
+fn followed_facts(report: &ArchiveReport, location: &Location) -> Vec<Fact> {
+    let until = report.followed_until();
+    let lag_bytes: u64 = report.shards.iter().map(|shard| shard.follow.lag_bytes).sum();
+
+    vec![
+        Fact::new("URL", "url", &location.url),
+        Fact::new("Has every commit before", "complete_until", time(until)),
+        Fact::new("Age of that moment", "age_seconds", age(report, until)),
+        Fact::new("Lag in bytes", "lag_bytes", lag_bytes),
+        Fact::new("Last error", "last_error", last_error(report.follow_failure())),
+    ]
+}
+
+fn time(moment: Option<Time>) -> Cell {
+    Cell::or_missing(moment.map(|time| time.to_string()), "not known yet")
+}
+
+fn age(report: &ArchiveReport, moment: Option<Time>) -> Cell {
+    match moment {
+        Some(_) => Cell::Seconds(report.age(moment).as_secs()),
+        None => Cell::DASH,
+    }
+}
+
+fn last_error(failure: Option<&Failure>) -> Cell {
+    let Some(failure) = failure else { return Cell::Missing("none") };
+    let began = if failure.is_over { "over; it began at" } else { "since" };
+    format!("{began} {}: {}", failure.since, failure.cause).into()
+}
+
+/// Returns the problems of the archives that the cluster writes and follows.
 pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
     // A store that fails stops the uploads too, and those report it sooner than the verification.
     let of_store = upload_problem(report).or_else(|| verification_problem(report));
@@ -196,6 +194,7 @@ fn late_since(report: &ArchiveReport, moment: Option<Time>, interval: Duration) 
     Some(moment.unwrap_or(report.since))
 }
 
+/// Returns a failure of the verification that has lasted too long to be a passing one.
 fn unverified(report: &ArchiveReport) -> Option<&Failure> {
     let failure = report.verification.failure.as_ref();
     failure.filter(|failure| !failure.is_over && report.now.since(failure.since) > GRACE)
@@ -209,7 +208,6 @@ pub(in crate::cli) fn verification_warning(report: &ArchiveReport) -> Option<Str
 
 #[cfg(test)]
 mod tests {
-    use outrigger_archive::Location;
     use outrigger_archive::internals::{FollowMode, FollowSource};
     use outrigger_cluster::internals::{FollowSettings, ShardReport};
 

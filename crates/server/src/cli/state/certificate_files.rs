@@ -1,16 +1,50 @@
-//! Certificate files that have not taken effect on every host. A revoked certificate may then still
-//! be accepted.
+//! Findings about certificates: those that expire soon, and files that have not taken effect on
+//! every host, so that a revoked certificate may still be accepted.
 //!
-//! Only connected hosts count, because the last report of any other host may be outdated.
+//! For the files, only connected hosts count, because the last report of any other host may be
+//! outdated.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_cluster::internals::admin::{CertificateReport, ClusterState, Diagnostics};
-use outrigger_node::internals::Revocations;
+use outrigger_node::internals::{EXPIRY_WARNING, Expiry, Revocations};
 
-use super::findings::{Finding, finding, list, moment};
+use super::findings::Finding;
+use super::findings::wording::{list, moment, unix_moment};
 
+/// Returns a finding for each host whose certificate expires soon.
+pub(super) fn expiring_on_hosts(diagnostics: &Diagnostics, now: SystemTime) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (host, report) in &diagnostics.certificates {
+        if let Some(end) = report.end.clone() {
+            findings.extend(expiring(&format!("host {host}"), &end.into(), now));
+        }
+    }
+    findings
+}
+
+/// Returns a finding if the certificate at `place` expires soon, or has expired.
+pub(super) fn expiring(place: &str, expiry: &Expiry, now: SystemTime) -> Option<Finding> {
+    if !expiry.is_near(now) {
+        return None;
+    }
+
+    let renewal = match expiry.party() {
+        Some((kind, name)) => format!(
+            "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
+             old files"
+        ),
+        None => "create another authority with `outrigger cert NEWDIR`, and change to it".into(),
+    };
+    let next = format!("{renewal}; nothing needs a restart");
+
+    let since = Some(moment((expiry.at - EXPIRY_WARNING).max(UNIX_EPOCH), now));
+    let why = "from that date on, new connections are refused";
+    Some(Finding { since, ..Finding::new(expiry.to_string(), place, why, next) })
+}
+
+/// Returns the hosts that cannot reload their files, and revocation lists that differ.
 pub(in crate::cli) fn findings(
     state: &ClusterState,
     diagnostics: &Diagnostics,
@@ -49,12 +83,12 @@ fn failed_reload(host: &str, report: &CertificateReport, now: SystemTime) -> Opt
                 restart";
 
     Some(Finding {
-        since: Some(moment(UNIX_EPOCH + Duration::from_secs(failure.since_seconds), now)),
+        since: Some(unix_moment(Duration::from_secs(failure.since_seconds), now)),
         effects: vec![
             "a renewal or a revocation has no effect on this host".to_owned(),
             "its agent and its instances cannot start again".to_owned(),
         ],
-        ..finding(what, format!("host {host}"), &failure.reason, next)
+        ..Finding::new(what, format!("host {host}"), &failure.reason, next)
     })
 }
 
@@ -66,17 +100,17 @@ fn different_lists(lists: &BTreeMap<Revocations, Vec<&str>>) -> Option<Finding> 
     let lacking = lists.iter().filter(|(other, _)| is_tied || *other != longest);
     let place = list(lacking.flat_map(|(_, hosts)| hosts).map(|host| format!("host {host}")));
 
-    let describe = |(revocations, hosts): (&Revocations, &Vec<&str>)| {
-        format!("{} on {}", revocations.count, list(hosts.iter()))
-    };
-    let counts: Vec<_> = lists.iter().map(describe).collect();
+    let counts: Vec<_> = lists
+        .iter()
+        .map(|(revocations, hosts)| format!("{} on {}", revocations.count, list(hosts.iter())))
+        .collect();
     let why = format!("revoked certificates: {}", counts.join("; "));
 
     let next = "copy the authority's newest revoked.pem into the certificate directory of every \
                 host; nothing needs a restart";
     Some(Finding {
         effects: vec!["a revoked certificate is still accepted there".to_owned()],
-        ..finding("the revocation lists of the hosts differ", place, why, next)
+        ..Finding::new("the revocation lists of the hosts differ", place, why, next)
     })
 }
 

@@ -12,7 +12,7 @@ use outrigger_replica::internals::{TransferRequest, TransferResponse, Unrepaired
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::findings::{Finding, finding};
+use super::findings::Finding;
 use super::replicas::data_pairs;
 
 /// Time limit of an instance's answer.
@@ -49,6 +49,7 @@ pub(super) async fn findings(client: &RpcClient, state: &ClusterState) -> Vec<Fi
         }
     }
 
+    // The answers arrive in any order, but the output should be the same each time.
     found.sort_by(|a, b| a.place.cmp(&b.place));
     found
 }
@@ -57,7 +58,8 @@ fn describe(place: &str, range: UnrepairedRange) -> Finding {
     let writes = if range.is_lost_everywhere { "refused" } else { "accepted" };
     let what = format!("corrupt log could not be repaired, and writes are {writes}");
     let next = "`outrigger wal salvage DATADIR` on that host shows what is readable";
-    finding(what, format!("{place}, LSN {} to {}", range.from, range.to), range.cause, next)
+    let place = format!("{place}, LSN {} to {}", range.from, range.to);
+    Finding::new(what, place, range.cause, next)
 }
 
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {

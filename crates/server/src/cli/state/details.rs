@@ -1,13 +1,14 @@
 //! `outrigger state -b -s -f`: counts, segment details, and the standby.
 //!
-//! LSNs are as last reported.
+//! The titles follow WarehousePG's `gpstate`. LSNs are as the instances last reported them to the
+//! coordinator, so they may be a second old.
 
-use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::admin::{ClusterState, ReplicaState};
 use outrigger_cluster::internals::{ClusterRunState, ProcessState};
 
 use super::problems::recovery_type;
-use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
-use super::tables::{client_addresses, port, role, shown_columns};
+use super::replicas::{Pair, ReplicaEntry, StreamState, catalog_pair, data_pairs, pairs};
+use super::tables::{client_addresses, role, shown_columns};
 use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 
 /// Of a larger cluster, the counts are followed only by the contents that need a look.
@@ -24,7 +25,8 @@ const SHARDS: &[Label] = &[
     ("Client address", "client_addresses"),
 ];
 
-fn head(state: &ClusterState) -> Vec<Fact> {
+/// Returns the facts about the cluster and its coordinator, with which `-b` and `-s` begin.
+fn cluster_facts(state: &ClusterState) -> Vec<Fact> {
     let run_state = match state.run_state {
         ClusterRunState::Creating => "Being created",
         ClusterRunState::Running => "Running",
@@ -41,30 +43,22 @@ fn head(state: &ClusterState) -> Vec<Fact> {
         facts.push(Fact::new("Why", "why", reason));
     }
 
-    let catalog = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
-    if let Some(pair) = catalog
-        && !pair.replicas.is_empty()
+    if let Some(catalog) = catalog_pair(state)
+        && !catalog.replicas.is_empty()
     {
-        if let Some(coordinator) = pair.primary() {
-            facts.push(Fact::new(
-                "Coordinator instance",
-                "coordinator",
-                instance_summary(coordinator),
-            ));
+        if let Some(coordinator) = catalog.primary().map(instance_summary) {
+            facts.push(Fact::new("Coordinator instance", "coordinator", coordinator));
         }
-        let standby = pair.mirrors().find(|replica| !replica.is_being_removed());
-        let none = Cell::Missing("No coordinator standby configured");
-        facts.push(Fact::new(
-            "Coordinator standby",
-            "standby",
-            standby.map_or(none, instance_summary),
-        ));
+
+        let standby = catalog.remaining_mirrors().next().map(instance_summary);
+        let standby = Cell::or_missing(standby, "No coordinator standby configured");
+        facts.push(Fact::new("Coordinator standby", "standby", standby));
     }
     facts
 }
 
-fn instance_summary(replica: &ReplicaEntry<'_>) -> Cell {
-    let alive = if replica.is_primary() {
+fn instance_summary(replica: &ReplicaEntry<'_>) -> String {
+    let condition = if replica.is_primary() {
         "active"
     } else if !replica.is_alive() {
         "down"
@@ -73,32 +67,48 @@ fn instance_summary(replica: &ReplicaEntry<'_>) -> Cell {
     } else {
         "passive, not in sync"
     };
-    format!("{} port {}, {alive}", replica.host(), replica.port()).into()
+    format!("{} port {}, {condition}", replica.host(), replica.port())
 }
 
-/// `-b`: the counts.
+/// `-b`: the counts, by the role that each segment should have.
 pub(super) fn brief(state: &ClusterState) -> Page {
     let pairs = data_pairs(state);
+    let (primaries, mirrors): (Vec<_>, Vec<_>) =
+        pairs.iter().flat_map(|pair| &pair.replicas).partition(|replica| replica.prefers_primary());
+
     let mut page = Page::default();
-    let mut facts = head(state);
-    let total: usize = pairs.iter().map(|pair| pair.replicas.len()).sum();
-    facts.push(Fact::new("Total segment instance count from metadata", "instances", count(total)));
+    let mut facts = cluster_facts(state);
+    let total = primaries.len() + mirrors.len();
+    facts.push(Fact::new("Total segment instance count from metadata", "instances", total));
     page.facts("cluster", UNTITLED, facts).rule();
+    page.facts("primaries", "Primary Segment Status", counts(&primaries)).rule();
 
-    let of = |preferred: bool| -> Vec<&ReplicaEntry<'_>> {
-        let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
-        replicas.filter(|replica| replica.prefers_primary() == preferred).collect()
-    };
-    page.facts("primaries", "Primary Segment Status", counts(&of(true))).rule();
-
-    let mirrors = of(false);
     let acting = mirrors.iter().filter(|replica| replica.is_primary()).count();
     let mut facts = counts(&mirrors);
-    facts.push(Fact::new("Acting as primary", "acting_as_primary", count(acting)));
-    facts.push(Fact::new("Acting as mirror", "acting_as_mirror", count(mirrors.len() - acting)));
+    facts.push(Fact::new("Acting as primary", "acting_as_primary", acting));
+    facts.push(Fact::new("Acting as mirror", "acting_as_mirror", mirrors.len() - acting));
     page.facts("mirrors", "Mirror Segment Status", facts).rule();
+
     add_contents(&mut page, pairs);
     page
+}
+
+fn counts(replicas: &[&ReplicaEntry<'_>]) -> Vec<Fact> {
+    let total = replicas.len();
+    let up = replicas.iter().filter(|replica| replica.is_marked_up()).count();
+    let connected = replicas.iter().filter(|replica| replica.is_alive()).count();
+    let running = replicas.iter().filter(|replica| replica.pid().is_some()).count();
+    let unreported = replicas.iter().filter(|replica| replica.process().is_none()).count();
+
+    vec![
+        Fact::new("Total", "total", total),
+        Fact::new("Valid at coordinator", "valid", up),
+        Fact::new("Failures at coordinator", "failures", total - up),
+        Fact::new("Connected to coordinator", "in_touch", connected),
+        Fact::new("Processes found", "processes_found", running),
+        Fact::new("Processes missing", "processes_missing", total - running - unreported),
+        Fact::new("Processes not reported by an agent", "processes_unknown", unreported),
+    ]
 }
 
 fn add_contents(page: &mut Page, mut pairs: Vec<Pair<'_>>) {
@@ -106,148 +116,128 @@ fn add_contents(page: &mut Page, mut pairs: Vec<Pair<'_>>) {
     if total > MAX_LISTED_CONTENTS {
         pairs.retain(|pair| !pair.is_complete() || pair.roles_are_switched());
     }
+    let omitted = total - pairs.len();
 
-    if pairs.len() == total || !pairs.is_empty() {
+    if omitted == 0 || !pairs.is_empty() {
         let columns = shown_columns(SHARDS, &pairs);
-        page.rows("summary", "Contents and their acting primary", columns, shards(&pairs, columns));
+        let rows = pairs.iter().map(|pair| content_row(pair, columns)).collect();
+        page.rows("summary", "Contents and their acting primary", columns, rows);
     }
-    if pairs.len() < total {
+    if omitted > 0 {
         page.line(format!(
-            "{} contents are in sync and in their preferred roles; `outrigger state -c` lists all",
-            total - pairs.len()
+            "{omitted} contents are in sync and in their preferred roles; `outrigger state -c` \
+             lists all"
         ));
     }
 }
 
-fn count(count: usize) -> Cell {
-    (count as u64).into()
-}
-
-fn counts(replicas: &[&ReplicaEntry<'_>]) -> Vec<Fact> {
-    let of = |test: &dyn Fn(&ReplicaEntry<'_>) -> bool| {
-        replicas.iter().filter(|replica| test(replica)).count()
-    };
-    let valid = of(&|replica| replica.is_marked_up());
-    let runs = of(&|replica| matches!(replica.process(), Some(ProcessState::Running { .. })));
-    let unknown = of(&|replica| replica.process().is_none());
-    vec![
-        Fact::new("Total", "total", count(replicas.len())),
-        Fact::new("Valid at coordinator", "valid", count(valid)),
-        Fact::new("Failures at coordinator", "failures", count(replicas.len() - valid)),
-        Fact::new("Connected to coordinator", "in_touch", count(of(&|replica| replica.is_alive()))),
-        Fact::new("Processes found", "processes_found", count(runs)),
-        Fact::new("Processes missing", "processes_missing", count(replicas.len() - runs - unknown)),
-        Fact::new("Processes not reported by an agent", "processes_unknown", count(unknown)),
-    ]
-}
-
-fn shards(pairs: &[Pair<'_>], columns: &[Label]) -> Vec<Row> {
-    let row = |pair: &Pair<'_>| {
-        let nothing = || Cell::Missing("-");
-        let primary = pair.primary();
-        let behind = pair
-            .mirrors()
-            .filter(|replica| !replica.is_being_removed())
-            .map(ReplicaEntry::lag_bytes)
-            .max();
-
-        let cells = [
-            Cell::Signed(i64::from(pair.shard.0)),
-            primary.map_or(nothing(), |replica| replica.host().into()),
-            primary.map_or(nothing(), port),
-            pair.state.map_or(nothing(), |state| state.epoch.number.into()),
-            pair.in_sync_set().into(),
-            behind.map_or(nothing(), Cell::from),
-            pair.note().into(),
-            primary.map_or(nothing(), client_addresses),
-        ];
-        Row::new(cells.into_iter().take(columns.len())).bad_if(!pair.is_usable())
-    };
-    pairs.iter().map(row).collect()
+fn content_row(pair: &Pair<'_>, columns: &[Label]) -> Row {
+    let primary = pair.primary();
+    let cells = [
+        pair.shard.into(),
+        Cell::or_dash(primary.map(ReplicaEntry::host)),
+        Cell::or_dash(primary.map(ReplicaEntry::port)),
+        Cell::or_dash(pair.state.map(|state| state.epoch.number)),
+        pair.in_sync_set().into(),
+        Cell::or_dash(pair.remaining_mirrors().map(ReplicaEntry::lag_bytes).max()),
+        pair.note().into(),
+        Cell::or_dash(primary.map(client_addresses)),
+    ];
+    Row::new(cells.into_iter().take(columns.len())).bad_if(!pair.is_usable())
 }
 
 /// `-s`: the details of each segment.
 pub(super) fn detailed(state: &ClusterState) -> Page {
+    let mut segments = Vec::new();
+    for pair in pairs(state) {
+        segments.extend(pair.replicas.iter().map(|replica| segment_facts(&pair, replica)));
+    }
+
     let mut page = Page::default();
-    page.facts("cluster", UNTITLED, head(state)).rule();
-    let pairs = pairs(state);
-    let replicas =
-        pairs.iter().flat_map(|pair| pair.replicas.iter().map(move |replica| (pair, replica)));
-    page.blocks("segments", replicas.map(|(pair, replica)| segment(pair, replica)).collect());
+    page.facts("cluster", UNTITLED, cluster_facts(state)).rule();
+    page.blocks("segments", segments);
     page
 }
 
-fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
-    let unknown = || Cell::Missing("Unknown");
-    let word = |primary: bool| if primary { "Primary" } else { "Mirror" };
-    let dbid = replica.dbid().map_or(Cell::Missing("-"), |dbid| u64::from(dbid.0).into());
-    let mut facts = vec![
-        Fact::new("Hostname", "hostname", replica.host()),
-        Fact::new("Address", "address", replica.address()),
-        Fact::new("Datadir", "datadir", replica.data_dir()),
-        Fact::new("Port", "port", port(replica)),
-        Fact::new("Dbid", "dbid", dbid),
-        Fact::new("Content", "content", Cell::Signed(i64::from(replica.shard.0))),
-        Fact::new("Instance", "instance", replica.id().to_string()),
-        Fact::new("Acts as", "acts_as", role(replica)),
-        Fact::new("Current role", "role", word(replica.is_primary())),
-        Fact::new("Preferred role", "preferred_role", word(replica.prefers_primary())),
-        Fact::new("Mirror status", "mirror_status", mirror_status(pair, replica)),
-    ];
-
-    if !replica.client_addresses().is_empty() {
-        facts.push(Fact::new("Client address", "client_addresses", client_addresses(replica)));
-    }
+fn segment_facts(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
+    let mut facts = identity_facts(pair, replica);
 
     if let Some(ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
         facts.push(Fact::new("Recovery type", "recovery_type", recovery_type(replica)));
         facts.push(Fact::new("Recovered bytes", "recovered_bytes", *done_bytes));
         facts.push(Fact::new("Bytes to recover", "total_bytes", *total_bytes));
     }
-
     if let Some(status) = replica.status {
-        let durable = status.durable;
-        let applied = status.applied.unwrap_or_default();
-        let at = |lsn| {
-            if status.is_reachable || replica.is_primary() { Cell::Lsn(lsn) } else { unknown() }
-        };
-        facts.push(Fact::new("Flush Location", "durable_lsn", at(durable)));
-        facts.push(Fact::new(
-            "Commit Location",
-            "commit_lsn",
-            at(status.commit.unwrap_or_default()),
-        ));
-        facts.push(Fact::new("Replay Location", "applied_lsn", at(applied)));
-
-        if !replica.is_primary() {
-            let known = status.is_reachable;
-            let bytes = |bytes: u64| if known { bytes.into() } else { unknown() };
-            facts.push(Fact::new(
-                "Bytes remaining to send to mirror",
-                "lag_bytes",
-                bytes(status.lag_bytes),
-            ));
-            facts.push(Fact::new(
-                "Bytes received but remain to replay",
-                "replay_bytes",
-                bytes(durable.since(applied)),
-            ));
-        }
+        facts.extend(log_facts(replica, status));
     }
 
+    facts.extend(status_facts(pair, replica));
+    facts
+}
+
+/// Returns where a segment is, and which roles it has.
+fn identity_facts(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
+    let current_role = if replica.is_primary() { "Primary" } else { "Mirror" };
+    let preferred_role = if replica.prefers_primary() { "Primary" } else { "Mirror" };
+
+    let mut facts = vec![
+        Fact::new("Hostname", "hostname", replica.host()),
+        Fact::new("Address", "address", replica.address()),
+        Fact::new("Datadir", "datadir", replica.data_dir()),
+        Fact::new("Port", "port", replica.port()),
+        Fact::new("Dbid", "dbid", Cell::or_dash(replica.dbid())),
+        Fact::new("Content", "content", replica.shard),
+        Fact::new("Instance", "instance", replica.id().to_string()),
+        Fact::new("Acts as", "acts_as", role(replica)),
+        Fact::new("Current role", "role", current_role),
+        Fact::new("Preferred role", "preferred_role", preferred_role),
+        Fact::new("Mirror status", "mirror_status", mirror_status(pair, replica)),
+    ];
+    if !replica.client_addresses().is_empty() {
+        facts.push(Fact::new("Client address", "client_addresses", client_addresses(replica)));
+    }
+    facts
+}
+
+/// Returns the positions in a segment's log. Those of a mirror that cannot be reached are unknown.
+fn log_facts(replica: &ReplicaEntry<'_>, status: &ReplicaState) -> Vec<Fact> {
+    let known = (status.is_reachable || replica.is_primary()).then_some(status);
+    let durable = known.map(|status| status.durable);
+    let commit = known.map(|status| status.commit.unwrap_or_default());
+    let applied = known.map(|status| status.applied.unwrap_or_default());
+
+    let mut facts = vec![
+        Fact::new("Flush Location", "durable_lsn", Cell::or_unknown(durable)),
+        Fact::new("Commit Location", "commit_lsn", Cell::or_unknown(commit)),
+        Fact::new("Replay Location", "applied_lsn", Cell::or_unknown(applied)),
+    ];
+    if replica.is_primary() {
+        return facts;
+    }
+
+    let unsent = Cell::or_unknown(known.map(|status| status.lag_bytes));
+    let unapplied = durable.zip(applied).map(|(durable, applied)| durable.since(applied));
+    let unapplied = Cell::or_unknown(unapplied);
+    facts.push(Fact::new("Bytes remaining to send to mirror", "lag_bytes", unsent));
+    facts.push(Fact::new("Bytes received but remain to replay", "replay_bytes", unapplied));
+    facts
+}
+
+/// Returns what the agent, the catalog and failure detection say about a segment.
+fn status_facts(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
     let pid = match replica.process() {
-        Some(ProcessState::Running { pid }) => u64::from(*pid).into(),
-        Some(_) => Cell::Missing("Not found"),
-        None => unknown(),
+        Some(_) => Cell::or_missing(replica.pid(), "Not found"),
+        None => Cell::UNKNOWN,
     };
-    facts.push(Fact::new("PID", "pid", pid));
-
     let configured = if replica.is_marked_up() { "Up" } else { "Down" };
-    facts.push(Fact::new("Configuration reports status as", "config_status", configured));
-    facts.push(Fact::new("Database status", "status", replica.health_text()));
-    facts.push(Fact::new("In sync", "in_sync", replica.in_sync()));
-    facts.push(Fact::new("Excluded until recovered", "held", replica.is_excluded()));
 
+    let mut facts = vec![
+        Fact::new("PID", "pid", pid),
+        Fact::new("Configuration reports status as", "config_status", configured),
+        Fact::new("Database status", "status", replica.health_text()),
+        Fact::new("In sync", "in_sync", replica.in_sync()),
+        Fact::new("Excluded until recovered", "held", replica.is_excluded()),
+    ];
     if let Some(state) = pair.state {
         facts.push(Fact::new("Epoch", "epoch", state.epoch.number));
         facts.push(Fact::new("Configuration version", "version", state.version.0));
@@ -259,71 +249,81 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
 }
 
 fn mirror_status(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> &'static str {
-    let others = pair.replicas.iter().filter(|other| other.id() != replica.id());
     if replica.is_primary() {
-        return match (others.count(), pair.is_synchronized()) {
-            (0, _) => "Not configured",
-            (_, true) => "Synchronized",
-            (_, false) => "Not In Sync",
+        let has_mirror = pair.replicas.iter().any(|other| other.id() != replica.id());
+        return if !has_mirror {
+            "Not configured"
+        } else if pair.is_synchronized() {
+            "Synchronized"
+        } else {
+            "Not In Sync"
         };
     }
 
     match replica.stream_state() {
-        Some("backup") => "Copying files from primary",
-        Some("catchup" | "startup") => "Catchup",
-        Some(_) => "Streaming",
+        Some(StreamState::Backup) => "Copying files from primary",
+        Some(StreamState::Startup | StreamState::Catchup) => "Catchup",
+        Some(StreamState::Streaming) => "Streaming",
         None => "Not In Sync",
     }
 }
 
-/// `-f`: the standby.
+/// `-f`: the standby, and its replication stream.
 pub(super) fn standby(state: &ClusterState) -> Page {
+    let catalog = catalog_pair(state);
+    let standby = catalog.as_ref().and_then(|pair| pair.remaining_mirrors().next());
+
     let mut page = Page::default();
-    let pair = pairs(state).into_iter().find(|pair| pair.shard == CATALOG);
-    let standby =
-        pair.as_ref().and_then(|pair| pair.mirrors().find(|replica| !replica.is_being_removed()));
-    let Some(standby) = standby else {
-        page.remark("notes", "Standby coordinator instance not configured");
-        page.rule().line("-pg_stat_replication").rule().remark("notes", "No entries found.");
-        return page;
+    match standby {
+        Some(standby) => {
+            page.facts("standby", "Standby coordinator details", standby_facts(standby))
+        }
+        None => page.remark("notes", "Standby coordinator instance not configured"),
     };
 
-    let (pid, status) = match standby.process() {
-        Some(ProcessState::Running { pid }) => {
-            (Cell::from(u64::from(*pid)), Cell::from("Standby host passive"))
-        }
-        Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt) => {
-            (Cell::Missing("-"), "Copying files from coordinator".into())
-        }
-        Some(_) => (Cell::Missing("-"), "Standby process not running".into()),
-        None if standby.is_alive() => (Cell::Missing("Unknown"), "Standby host passive".into()),
-        None => (Cell::Missing("Unknown"), "Status could not be determined".into()),
+    page.rule().line("-pg_stat_replication").rule();
+    match standby.and_then(stream_facts) {
+        Some(facts) => page.facts("replication", UNTITLED, facts),
+        None => page.remark("notes", "No entries found."),
+    };
+    page
+}
+
+fn standby_facts(standby: &ReplicaEntry<'_>) -> Vec<Fact> {
+    let pid = match standby.process() {
+        Some(_) => Cell::or_dash(standby.pid()),
+        None => Cell::UNKNOWN,
+    };
+    let status = match standby.process() {
+        Some(ProcessState::Running { .. }) => "Standby host passive",
+        Some(_) if standby.is_rebuilding() => "Copying files from coordinator",
+        Some(_) => "Standby process not running",
+        // Its agent has not reported, but a standby that replicates must be running.
+        None if standby.is_alive() => "Standby host passive",
+        None => "Status could not be determined",
     };
 
-    let facts = vec![
+    vec![
         Fact::new("Standby address", "address", standby.address()),
         Fact::new("Standby host", "host", standby.host()),
         Fact::new("Standby data directory", "datadir", standby.data_dir()),
-        Fact::new("Standby port", "port", port(standby)),
+        Fact::new("Standby port", "port", standby.port()),
         Fact::new("Standby PID", "pid", pid),
         Fact::new("Standby status", "status", status),
-    ];
-    page.facts("standby", "Standby coordinator details", facts).rule();
-    page.line("-pg_stat_replication").rule();
+    ]
+}
 
-    let Some((status, stream)) = standby.status.zip(standby.stream_state()) else {
-        page.remark("notes", "No entries found.");
-        return page;
-    };
-
+/// Returns `None` if no log is streamed to the standby.
+fn stream_facts(standby: &ReplicaEntry<'_>) -> Option<Vec<Fact>> {
+    let status = standby.status?;
+    let stream = standby.stream_state()?;
     let sync = if status.in_sync { "sync" } else { "not in sync" };
-    let facts = vec![
-        Fact::new("WAL Sender State", "sender_state", stream),
+
+    Some(vec![
+        Fact::new("WAL Sender State", "sender_state", stream.as_str()),
         Fact::new("Sync state", "sync_state", sync),
-        Fact::new("Flush Location", "durable_lsn", Cell::Lsn(status.durable)),
-        Fact::new("Replay Location", "applied_lsn", Cell::Lsn(status.applied.unwrap_or_default())),
+        Fact::new("Flush Location", "durable_lsn", status.durable),
+        Fact::new("Replay Location", "applied_lsn", status.applied.unwrap_or_default()),
         Fact::new("Bytes behind", "lag_bytes", status.lag_bytes),
-    ];
-    page.facts("replication", UNTITLED, facts);
-    page
+    ])
 }

@@ -1,5 +1,9 @@
 //! `outrigger state`: the state of the cluster, in tables that WarehousePG's administrators know.
 //!
+//! The command asks the coordinator for its view, which [`replicas`] arranges by shard and
+//! [`findings`] judges. It then prints a verdict, and the table that the options have chosen from
+//! [`details`], [`problems`] or [`tables`].
+//!
 //! The exit code is 1 if the verdict in the first line, or the table of `-m` or `-Q`, is bad.
 
 pub(super) mod archive;
@@ -19,10 +23,10 @@ use std::time::SystemTime;
 
 use clap::Args;
 use outrigger_cluster::internals::ArchiveReport;
-use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::admin::{ClusterState, Diagnostics};
 use serde_json::{Map, Value, json};
 
-use self::findings::{Assessment, Level};
+use self::findings::{Assessment, Finding, Level};
 use self::tables::CheckedPage;
 use super::admin_client::AdminClient;
 use super::hosts::is_same_cluster;
@@ -35,15 +39,15 @@ use crate::{Error, Verdict};
 #[derive(Debug, Args)]
 pub(super) struct State {
     #[command(flatten)]
-    view: View,
+    view: ViewFlags,
     #[command(flatten)]
     client: AdminClient,
 }
 
 /// The table to show.
-#[derive(Clone, Copy, Default, Debug, Args)]
+#[derive(Clone, Copy, Debug, Args)]
 #[group(multiple = false)]
-struct View {
+struct ViewFlags {
     /// Counts, and the acting primary of each content (the default)
     #[arg(short = 'b')]
     brief: bool,
@@ -70,54 +74,111 @@ struct View {
     ports: bool,
 }
 
-impl View {
-    /// Returns the table, and whether it calls for exit code 1.
-    fn page(self, state: &ClusterState, found: &Assessment) -> CheckedPage {
+/// The table that [`ViewFlags`] have chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum View {
+    Brief,
+    Segments,
+    Problems,
+    Mirrors,
+    Map,
+    Standby,
+    Configured,
+    Ports,
+}
+
+impl ViewFlags {
+    const fn chosen(self) -> View {
         match self {
-            Self { problems: true, .. } => {
-                CheckedPage { page: problems::page(state, found), is_wrong: found.is_wrong() }
-            }
-            Self { mirrors: true, .. } => tables::mirrors(state),
-            Self { configured: true, .. } => tables::configured(state),
-            Self { segments: true, .. } => {
-                CheckedPage { page: details::detailed(state), is_wrong: found.is_wrong() }
-            }
-            Self { map: true, .. } => CheckedPage { page: tables::map(state), is_wrong: false },
-            Self { standby: true, .. } => {
-                CheckedPage { page: details::standby(state), is_wrong: false }
-            }
-            Self { ports: true, .. } => CheckedPage { page: tables::ports(state), is_wrong: false },
-            _ => CheckedPage { page: details::brief(state), is_wrong: found.is_wrong() },
+            Self { segments: true, .. } => View::Segments,
+            Self { problems: true, .. } => View::Problems,
+            Self { mirrors: true, .. } => View::Mirrors,
+            Self { map: true, .. } => View::Map,
+            Self { standby: true, .. } => View::Standby,
+            Self { configured: true, .. } => View::Configured,
+            Self { ports: true, .. } => View::Ports,
+            _ => View::Brief,
         }
     }
+}
 
+impl View {
+    /// Returns the table, and whether it calls for exit code 1.
+    fn page(self, state: &ClusterState, assessment: &Assessment) -> CheckedPage {
+        let page = match self {
+            Self::Mirrors => return tables::mirrors(state),
+            Self::Configured => return tables::configured(state),
+            Self::Brief => details::brief(state),
+            Self::Segments => details::detailed(state),
+            Self::Problems => problems::page(state, assessment),
+            Self::Map => tables::map(state),
+            Self::Standby => details::standby(state),
+            Self::Ports => tables::ports(state),
+        };
+        CheckedPage { page, is_wrong: self.has_verdict() && assessment.is_wrong() }
+    }
+
+    /// Returns whether the view is about the whole cluster. The exit code of any other view is
+    /// about its own table alone, so a verdict above that table could contradict it.
+    const fn has_verdict(self) -> bool {
+        matches!(self, Self::Brief | Self::Segments | Self::Problems)
+    }
+
+    /// Returns the value of `view` in JSON.
     const fn name(self) -> &'static str {
         match self {
-            Self { problems: true, .. } => "problems",
-            Self { mirrors: true, .. } => "mirrors",
-            Self { configured: true, .. } => "configured",
-            Self { segments: true, .. } => "segments",
-            Self { map: true, .. } => "map",
-            Self { standby: true, .. } => "standby",
-            Self { ports: true, .. } => "ports",
-            _ => "brief",
+            Self::Brief => "brief",
+            Self::Segments => "segments",
+            Self::Problems => "problems",
+            Self::Mirrors => "mirrors",
+            Self::Map => "map",
+            Self::Standby => "standby",
+            Self::Configured => "configured",
+            Self::Ports => "ports",
         }
     }
 }
 
 impl State {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let Self { view, client } = self;
+        let client = &self.client;
+        let view = self.view.chosen();
         let state = match client.state().await {
             Ok(state) => state,
             Err(error) => {
-                without_coordinator::print(&client, client.address.agents()).await?;
+                without_coordinator::print(client, client.address.agents()).await?;
                 return Err(error);
             }
         };
 
         let now = SystemTime::now();
-        if !is_same_cluster(&client, &state, &client.address.agents()).await? {
+        self.warn_of_other_cluster(&state).await?;
+        let own_findings = self.own_findings(&state, now).await;
+
+        // Only administrators may ask for the diagnostics, which hold the state of the archive.
+        let diagnostics = client.diagnostics().await;
+        let unchecked = if diagnostics.is_some() { "" } else { " (its archive was not checked)" };
+        let diagnostics = diagnostics.unwrap_or_default();
+        let mut assessment = Assessment::new(&state, &diagnostics, own_findings, now);
+        assessment.verdict.push_str(unchecked);
+
+        let CheckedPage { mut page, is_wrong } = view.page(&state, &assessment);
+        if view.has_verdict() {
+            add_archive_and_operations(&mut page, &state, &diagnostics);
+        }
+
+        if client.json {
+            print_json(&as_json(&state, view, &assessment, &page, is_wrong))?;
+        } else {
+            print_headline(&state, view, assessment)?;
+            page.print_wrapped()?;
+        }
+        Ok(Verdict::good_if(!is_wrong))
+    }
+
+    /// Warns if the coordinator that has answered may not be that of the hosts which were named.
+    async fn warn_of_other_cluster(&self, state: &ClusterState) -> Result<(), Error> {
+        if !is_same_cluster(&self.client, state, &self.client.address.agents()).await? {
             let warning = format!(
                 "warning: none of the agents that were named answers for cluster {}, which is \
                  shown here",
@@ -125,66 +186,63 @@ impl State {
             );
             print_error(format_args!("{}", wrap(&warning, 0, terminal_width(&std::io::stderr()))));
         }
+        Ok(())
+    }
 
-        let mut others = Vec::new();
-        if view.problems || view.segments {
-            others = corruption::findings(&client.cluster, &state).await;
-        }
-        if let Some(expiry) = client.cluster.certificates.expiry() {
-            others.extend(findings::certificate("the directory of --tls", &expiry, now));
-        }
+    /// Looks for what the coordinator cannot know: corrupt logs, and the expiry of the certificate
+    /// that this command uses.
+    async fn own_findings(&self, state: &ClusterState, now: SystemTime) -> Vec<Finding> {
+        let mut findings = Vec::new();
 
-        // Only administrators may ask for these.
-        let diagnostics = client.diagnostics().await;
-        let unchecked = if diagnostics.is_some() { "" } else { " (its archive was not checked)" };
-        let diagnostics = diagnostics.unwrap_or_default();
-        let mut assessment = Assessment::new(&state, &diagnostics, others, now);
-        assessment.verdict.push_str(unchecked);
-
-        let CheckedPage { mut page, is_wrong } = view.page(&state, &assessment);
-        let is_general = view.problems || view.segments || view.name() == "brief";
-        if is_general && let Some(report) = ArchiveReport::of(&diagnostics) {
-            archive::add(&mut page, &report);
-        }
-        if is_general && !state.operations.is_empty() {
-            super::operations::add_table(page.rule(), "Running operations", &state.operations);
+        // This takes a request to every instance, so only the detailed views do it.
+        if matches!(self.view.chosen(), View::Problems | View::Segments) {
+            findings = corruption::findings(&self.client.cluster, state).await;
         }
 
-        if client.json {
-            print_json(&as_json(&state, view, &assessment, &page, is_wrong))?;
-        } else {
-            let (style, line) = match assessment.level {
-                // The exit code of such a table is about that table alone.
-                _ if !is_general => (colour::TITLE, format!("Cluster {}", state.name)),
-                Level::Ok => (colour::GOOD, assessment.verdict),
-                Level::Warning => (colour::WARNING, assessment.verdict),
-                Level::Critical => (colour::BAD, assessment.verdict),
-            };
-            let line = wrap(&line, 0, terminal_width(&std::io::stdout()));
-            print_line(format_args!("{}", Colours::of_stdout().paint(style, &line)))?;
-            page.print_wrapped()?;
+        if let Some(expiry) = self.client.cluster.certificates.expiry() {
+            findings.extend(certificate_files::expiring("the directory of --tls", &expiry, now));
         }
-
-        Ok(Verdict::good_if(!is_wrong))
+        findings
     }
 }
 
-/// Returns the JSON form: common values, then the table. Without an option, all shards and replicas
-/// follow.
+fn add_archive_and_operations(page: &mut Page, state: &ClusterState, diagnostics: &Diagnostics) {
+    if let Some(report) = ArchiveReport::of(diagnostics) {
+        archive::add(page, &report);
+    }
+    if !state.operations.is_empty() {
+        super::operations::add_table(page.rule(), "Running operations", &state.operations);
+    }
+}
+
+fn print_headline(state: &ClusterState, view: View, assessment: Assessment) -> Result<(), Error> {
+    let (style, line) = match assessment.level {
+        _ if !view.has_verdict() => (colour::TITLE, format!("Cluster {}", state.name)),
+        Level::Ok => (colour::GOOD, assessment.verdict),
+        Level::Warning => (colour::WARNING, assessment.verdict),
+        Level::Critical => (colour::BAD, assessment.verdict),
+    };
+
+    let line = wrap(&line, 0, terminal_width(&std::io::stdout()));
+    print_line(format_args!("{}", Colours::of_stdout().paint(style, &line)))
+}
+
+/// Returns the JSON form: common values, then the table. In the default view, all shards and
+/// replicas follow.
 fn as_json(
     state: &ClusterState,
     view: View,
-    found: &Assessment,
+    assessment: &Assessment,
     page: &Page,
-    wrong: bool,
+    is_wrong: bool,
 ) -> Value {
     let mut object = Map::new();
     object.insert("view".to_owned(), json!(view.name()));
     object.insert("cluster".to_owned(), json!(state.cluster.to_string()));
     object.insert("name".to_owned(), json!(state.name));
-    object.insert("verdict".to_owned(), json!(found.verdict));
+    object.insert("verdict".to_owned(), json!(assessment.verdict));
     object.insert("coordinator_epoch".to_owned(), json!(state.coordinator_epoch));
-    object.insert("wrong".to_owned(), json!(wrong));
+    object.insert("wrong".to_owned(), json!(is_wrong));
 
     for (key, value) in page.json() {
         // The counts also have a block of this name, which would hide the cluster's id.
@@ -192,7 +250,7 @@ fn as_json(
         object.insert(key, value);
     }
 
-    if view.name() == "brief" {
+    if view == View::Brief {
         object.insert("contents".to_owned(), shards_json::to_json(state));
         let expanding = state
             .expansion_progress

@@ -5,10 +5,8 @@ use outrigger_cluster::internals::{ClusterRunState, DesiredState, ProcessState};
 
 use super::findings::Assessment;
 use super::replicas::{Pair, ReplicaEntry, data_pairs};
-use super::tables::port;
 use crate::cli::page::{Cell, Label, Page, Row};
 
-const UNKNOWN: Cell = Cell::Missing("Unknown");
 const SWITCHED: &[Label] = &[
     ("Content", "content"),
     ("Current Primary", "primary"),
@@ -47,54 +45,74 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
     let pairs = data_pairs(state);
     if !assessment.is_wrong() {
         page.remark("notes", "All segments are running normally");
-    } else if matches!(state.run_state, ClusterRunState::ShutDown { .. })
-        || state.run_state.is_running() && !pairs.iter().all(Pair::is_usable)
-    {
+    } else if is_probably_unavailable(state, &pairs) {
         page.remark("banners", "DATABASE IS PROBABLY UNAVAILABLE");
     }
     assessment.add_findings(&mut page);
 
-    let mut switched = Vec::new();
-    let mut unsynchronized = Vec::new();
-    for pair in &pairs {
-        let Some(primary) = pair.primary() else { continue };
-        for mirror in pair.mirrors().filter(|mirror| !mirror.is_being_removed()) {
-            if pair.roles_are_switched() {
-                switched.push(row(primary, [mirror.host().into(), port(mirror)]));
-            }
+    let switched = pairs.iter().flat_map(switched_rows).collect();
+    let title = "Segments with Primary and Mirror Roles Switched";
+    add_unless_empty(&mut page, "roles_switched", title, SWITCHED, switched);
 
-            if !mirror.in_sync() {
-                let is_known = primary.is_alive() && mirror.is_alive();
-                let lag = if is_known { mirror.lag_bytes().into() } else { UNKNOWN };
-                let cells = [lag, mirror.host().into(), port(mirror), slot_time_left(mirror)];
-                unsynchronized.push(row(primary, cells));
-            }
-        }
-    }
+    let unsynchronized = pairs.iter().flat_map(unsynchronized_rows).collect();
+    let title = "Unsynchronized Segment Pairs";
+    add_unless_empty(&mut page, "unsynchronized_pairs", title, UNSYNCHRONIZED, unsynchronized);
 
-    let replicas = || pairs.iter().flat_map(|pair| &pair.replicas);
-    let down = replicas().filter(|replica| replica.is_down()).map(down_row).collect();
-    let recovering =
-        replicas().filter(|replica| replica.is_recovering()).map(recovery_row).collect();
-    let downed = "Downed Segments (may include segments where status could not be retrieved)";
+    let replicas = pairs.iter().flat_map(|pair| &pair.replicas);
+    let down = replicas.clone().filter(|replica| replica.is_down()).map(down_row).collect();
+    let title = "Downed Segments (may include segments where status could not be retrieved)";
+    add_unless_empty(&mut page, "downed_segments", title, DOWNED, down);
 
-    for (key, title, columns, rows) in [
-        ("roles_switched", "Segments with Primary and Mirror Roles Switched", SWITCHED, switched),
-        ("unsynchronized_pairs", "Unsynchronized Segment Pairs", UNSYNCHRONIZED, unsynchronized),
-        ("downed_segments", downed, DOWNED, down),
-        ("segments_in_recovery", "Segments in recovery", RECOVERING, recovering),
-    ] {
-        if !rows.is_empty() {
-            page.rule().rows(key, title, columns, rows);
-        }
-    }
-
+    let recovering = replicas.filter(|replica| replica.is_recovering()).map(recovery_row).collect();
+    let title = "Segments in recovery";
+    add_unless_empty(&mut page, "segments_in_recovery", title, RECOVERING, recovering);
     page
+}
+
+/// Returns whether the cluster has shut itself down, or runs with a shard that nobody can serve.
+fn is_probably_unavailable(state: &ClusterState, pairs: &[Pair<'_>]) -> bool {
+    matches!(state.run_state, ClusterRunState::ShutDown { .. })
+        || (state.run_state.is_running() && !pairs.iter().all(Pair::is_usable))
+}
+
+fn add_unless_empty(
+    page: &mut Page,
+    key: &'static str,
+    title: &str,
+    columns: &'static [Label],
+    rows: Vec<Row>,
+) {
+    if !rows.is_empty() {
+        page.rule().rows(key, title, columns, rows);
+    }
+}
+
+fn switched_rows(pair: &Pair<'_>) -> Vec<Row> {
+    let Some(primary) = pair.primary().filter(|_| pair.roles_are_switched()) else {
+        return Vec::new();
+    };
+    pair.remaining_mirrors()
+        .map(|mirror| row(primary, [mirror.host().into(), mirror.port().into()]))
+        .collect()
+}
+
+fn unsynchronized_rows(pair: &Pair<'_>) -> Vec<Row> {
+    let Some(primary) = pair.primary() else { return Vec::new() };
+
+    let mut rows = Vec::new();
+    for mirror in pair.remaining_mirrors().filter(|mirror| !mirror.in_sync()) {
+        // The lag is the difference of two reports, so it is known only while both arrive.
+        let is_known = primary.is_alive() && mirror.is_alive();
+        let lag = if is_known { mirror.lag_bytes().into() } else { Cell::UNKNOWN };
+        let cells = [lag, mirror.host().into(), mirror.port().into(), slot_time_left(mirror)];
+        rows.push(row(primary, cells));
+    }
+    rows
 }
 
 /// Every row begins with the content, the host and the port of a replica.
 fn row(replica: &ReplicaEntry<'_>, rest: impl IntoIterator<Item = Cell>) -> Row {
-    let place = [Cell::Signed(replica.shard.0.into()), replica.host().into(), port(replica)];
+    let place = [replica.shard.into(), replica.host().into(), replica.port().into()];
     Row::new(place.into_iter().chain(rest))
 }
 
@@ -106,15 +124,15 @@ fn slot_time_left(mirror: &ReplicaEntry<'_>) -> Cell {
 }
 
 fn down_row(replica: &ReplicaEntry<'_>) -> Row {
-    let down = !replica.is_marked_up();
-    let status = match (down, replica.is_excluded()) {
-        (_, true) => {
-            format!("Down in configuration until it is recovered: {}", replica.symptom())
-        }
-        (true, false) => format!("Down in configuration: {}", replica.symptom()),
-        (false, false) => replica.symptom(),
+    let status = if replica.is_excluded() {
+        format!("Down in configuration until it is recovered: {}", replica.symptom())
+    } else if !replica.is_marked_up() {
+        format!("Down in configuration: {}", replica.symptom())
+    } else {
+        replica.symptom()
     };
-    let configured = if down { "Down" } else { "Up" };
+
+    let configured = if replica.is_marked_up() { "Up" } else { "Down" };
     row(replica, [configured.into(), status.into()])
 }
 
@@ -124,21 +142,24 @@ fn recovery_row(replica: &ReplicaEntry<'_>) -> Row {
             (*done_bytes, *total_bytes)
         }
         (Some(ProcessState::Rebuilt), _) => (1, 1),
+        // An incremental recovery is measured by the position in the log.
         (_, Some(status)) => (status.durable.0, status.durable.0.saturating_add(status.lag_bytes)),
         _ => (0, 0),
     };
 
-    let kilobytes = |bytes: u64| Cell::from(bytes / 1024);
-    let percent = percent(done, total).map_or(UNKNOWN, |percent| format!("{percent}%").into());
+    let percent = Cell::or_unknown(percent(done, total).map(|percent| format!("{percent}%")));
     row(replica, [recovery_type(replica).into(), kilobytes(done), kilobytes(total), percent])
 }
 
-/// Returns the way of recovery, as far as it can be seen.
+fn kilobytes(bytes: u64) -> Cell {
+    (bytes / 1024).into()
+}
+
+/// Returns `full` while a replica copies its primary's files, and `incremental` while it only
+/// receives the log that it has missed.
 pub(in crate::cli) fn recovery_type(replica: &ReplicaEntry<'_>) -> &'static str {
-    let rebuilds =
-        matches!(replica.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt));
     match replica.instance.map(|instance| instance.row.desired_state) {
-        Some(DesiredState::Rebuild(_)) if rebuilds => "full",
+        Some(DesiredState::Rebuild(_)) if replica.is_rebuilding() => "full",
         _ => "incremental",
     }
 }

@@ -1,5 +1,11 @@
-//! Shards and their replicas, combined from the coordinator's reports. All tables are made from
-//! them.
+//! Shards and their replicas, as all tables, findings and plans see them.
+//!
+//! The coordinator reports a replica in two places: as a row of the catalog, with what its agent
+//! and its heartbeats say, and as an entry in the configuration of its shard. Either may be missing
+//! while the replica is added or removed. A [`ReplicaEntry`] joins the two.
+//!
+//! A replica is a *member* if it is in the recorded in-sync set, *alive* if the coordinator hears
+//! from it, and *sound* if it is both and is not cut off from its primary.
 
 use std::collections::BTreeMap;
 
@@ -33,22 +39,49 @@ pub(in crate::cli) struct Pair<'a> {
     pub(in crate::cli) replicas: Vec<ReplicaEntry<'a>>,
 }
 
+/// The state of a replication stream, as WarehousePG's tables know it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::cli) enum StreamState {
+    /// The mirror has not reported any log yet.
+    Startup,
+    /// The mirror copies the files of its primary.
+    Backup,
+    /// The mirror receives log, but commits do not wait for it yet.
+    Catchup,
+    /// The mirror is in sync.
+    Streaming,
+}
+
+impl StreamState {
+    pub(in crate::cli) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Startup => "startup",
+            Self::Backup => "backup",
+            Self::Catchup => "catchup",
+            Self::Streaming => "streaming",
+        }
+    }
+}
+
 /// Returns all shards, ordered by id; the catalog's own (-1) comes first.
 pub(in crate::cli) fn pairs(state: &ClusterState) -> Vec<Pair<'_>> {
-    let mut shards: BTreeMap<ShardId, (Option<&ShardState>, Vec<&InstanceState>)> = BTreeMap::new();
-    for recorded in &state.shards {
-        shards.entry(recorded.shard).or_default().0 = Some(recorded);
-    }
+    let recorded: BTreeMap<_, _> = state.shards.iter().map(|shard| (shard.shard, shard)).collect();
+    let mut rows: BTreeMap<_, _> = recorded.keys().map(|shard| (*shard, Vec::new())).collect();
     for instance in &state.instances {
-        shards.entry(instance.row.shard).or_default().1.push(instance);
+        rows.entry(instance.row.shard).or_default().push(instance);
     }
 
-    shards.into_iter().map(|(shard, (recorded, rows))| pair(shard, recorded, rows)).collect()
+    rows.into_iter().map(|(shard, rows)| pair(shard, recorded.get(&shard).copied(), rows)).collect()
 }
 
 /// Returns all shards but the catalog.
 pub(in crate::cli) fn data_pairs(state: &ClusterState) -> Vec<Pair<'_>> {
     pairs(state).into_iter().filter(|pair| pair.shard != CATALOG).collect()
+}
+
+/// Returns the coordinator and its standby.
+pub(super) fn catalog_pair(state: &ClusterState) -> Option<Pair<'_>> {
+    pairs(state).into_iter().find(|pair| pair.shard == CATALOG)
 }
 
 fn pair<'a>(
@@ -66,6 +99,7 @@ fn pair<'a>(
         })
         .collect();
 
+    // The configuration may also list replicas for which the catalog has no row.
     let known: Vec<InstanceId> = replicas.iter().map(ReplicaEntry::id).collect();
     let unlisted = statuses.iter().filter(|status| !known.contains(&status.instance));
     replicas.extend(unlisted.map(|status| ReplicaEntry {
@@ -84,6 +118,11 @@ impl<'a> Pair<'a> {
 
     pub(in crate::cli) fn mirrors(&self) -> impl Iterator<Item = &ReplicaEntry<'a>> {
         self.replicas.iter().filter(|replica| !replica.is_primary())
+    }
+
+    /// Returns the mirrors that are not being removed.
+    pub(in crate::cli) fn remaining_mirrors(&self) -> impl Iterator<Item = &ReplicaEntry<'a>> {
+        self.remaining().filter(|replica| !replica.is_primary())
     }
 
     /// Returns the replicas that are not being removed. The removal may have to wait long for a
@@ -134,11 +173,18 @@ impl<'a> Pair<'a> {
         self.takes_writes() && self.is_complete() && !self.remaining().any(ReplicaEntry::is_waiting)
     }
 
+    /// Returns whether every replica is sound.
     pub(in crate::cli) fn is_complete(&self) -> bool {
         self.remaining().all(ReplicaEntry::is_sound)
     }
 
-    /// A shard that never had a mirror has lost nothing, and does not count.
+    /// Returns whether commits wait for a mirror that the coordinator does not hear from.
+    pub(super) fn has_dead_member(&self) -> bool {
+        self.mirrors().any(|mirror| mirror.is_member() && !mirror.is_alive())
+    }
+
+    /// Returns whether only one replica with every commit is left. A shard that never had a
+    /// mirror has lost nothing, and does not count.
     pub(in crate::cli) fn has_single_copy_left(&self) -> bool {
         let copies = self.remaining().filter(|replica| {
             replica.is_member() && replica.condition() != InstanceCondition::Dead
@@ -146,7 +192,8 @@ impl<'a> Pair<'a> {
         copies.count() == 1 && self.remaining().count() > 1
     }
 
-    /// The catalog does not count, because an activated standby is the coordinator for good.
+    /// Returns whether a replica other than the preferred one is the primary. The catalog does not
+    /// count, because an activated standby is the coordinator for good.
     pub(in crate::cli) fn is_served_by_mirror(&self) -> bool {
         self.shard != CATALOG && self.remaining().count() > 1 && self.roles_are_switched()
     }
@@ -237,6 +284,7 @@ impl ReplicaEntry<'_> {
         if self.prefers_primary() { Role::Primary } else { Role::Mirror }
     }
 
+    /// Returns whether the replica is in the recorded in-sync set, so that commits wait for it.
     pub(in crate::cli) fn is_member(&self) -> bool {
         self.status.is_some_and(|status| status.in_sync)
     }
@@ -246,6 +294,7 @@ impl ReplicaEntry<'_> {
         self.is_member() && self.is_marked_up()
     }
 
+    /// Returns whether the replica is kept out of the in-sync set until it is recovered.
     pub(in crate::cli) fn is_excluded(&self) -> bool {
         self.status.is_some_and(|status| status.excluded)
     }
@@ -254,8 +303,26 @@ impl ReplicaEntry<'_> {
         self.instance.is_some_and(|instance| instance.row.desired_state == DesiredState::Removed)
     }
 
+    /// Returns what its agent says about its process; `None` if the agent has not reported.
     pub(in crate::cli) fn process(&self) -> Option<&ProcessState> {
         self.instance.and_then(|instance| instance.process.as_ref())
+    }
+
+    /// Returns the id of its process, if its agent says that it runs.
+    pub(super) fn pid(&self) -> Option<u64> {
+        match self.process() {
+            Some(ProcessState::Running { pid }) => Some(u64::from(*pid)),
+            _ => None,
+        }
+    }
+
+    /// Returns whether its files are being copied from the primary, or have just been.
+    pub(super) fn is_rebuilding(&self) -> bool {
+        matches!(self.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt))
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.status.is_some_and(|status| status.is_reachable)
     }
 
     /// Returns whether the coordinator is in contact with the instance.
@@ -264,15 +331,11 @@ impl ReplicaEntry<'_> {
             // The coordinator itself has answered, so it is alive. A standby counts as alive only
             // if it replicates: its agent may have started a process that finds a corrupt log and
             // exits.
-            let has_exited = self
-                .process()
-                .is_some_and(|process| !matches!(process, ProcessState::Running { .. }));
-            return self.is_primary()
-                || (!has_exited && self.status.is_some_and(|status| status.is_reachable));
+            let has_exited = self.process().is_some() && self.pid().is_none();
+            return self.is_primary() || (!has_exited && self.is_reachable());
         }
 
-        self.condition() != InstanceCondition::Dead
-            && self.status.is_some_and(|status| status.is_reachable)
+        self.condition() != InstanceCondition::Dead && self.is_reachable()
     }
 
     /// Returns what the instance has reported. One that is not heard does not serve.
@@ -290,6 +353,7 @@ impl ReplicaEntry<'_> {
         self.is_alive() && self.readiness().is_serving
     }
 
+    /// Returns whether the instance reports something that holds up its work, such as a full disk.
     pub(in crate::cli) fn is_waiting(&self) -> bool {
         self.readiness().waits_for.is_some()
     }
@@ -298,10 +362,12 @@ impl ReplicaEntry<'_> {
         self.is_member() && self.is_alive() && !self.is_unlinked()
     }
 
+    /// Returns whether this is a mirror that answers the coordinator, but does not hear its primary.
     pub(in crate::cli) fn is_unlinked(&self) -> bool {
         self.condition() == InstanceCondition::Unlinked
     }
 
+    /// Returns whether the replica should take part, does not, and is not on its way back.
     pub(super) fn is_down(&self) -> bool {
         !self.is_being_removed()
             && !self.is_recovering()
@@ -323,23 +389,17 @@ impl ReplicaEntry<'_> {
 
     /// Returns what can be seen of an instance that does not take part.
     pub(in crate::cli) fn symptom(&self) -> String {
-        let is_judged = self.condition() != InstanceCondition::Other;
-        if is_judged || self.instance.is_none() {
+        // If failure detection has come to a conclusion, its text says more than the process does.
+        if self.condition() != InstanceCondition::Other || self.instance.is_none() {
             return self.health_text().to_owned();
         }
 
-        let symptom = if self.is_alive() {
-            if self.is_excluded() {
-                "it runs, but is left out"
-            } else {
-                "it runs, but is not in sync"
-            }
-        } else {
-            match self.process() {
-                None => "neither it nor its agent is connected",
-                Some(ProcessState::Running { .. }) => "it runs, but is not connected",
-                Some(_) => self.health_text(),
-            }
+        let symptom = match self.process() {
+            _ if self.is_alive() && self.is_excluded() => "it runs, but is left out",
+            _ if self.is_alive() => "it runs, but is not in sync",
+            Some(ProcessState::Running { .. }) => "it runs, but is not connected",
+            Some(_) => self.health_text(),
+            None => "neither it nor its agent is connected",
         };
         symptom.to_owned()
     }
@@ -349,6 +409,7 @@ impl ReplicaEntry<'_> {
         format!("{} ({}:{})", self.name(), self.host(), self.port())
     }
 
+    /// Returns its label with its data directory.
     pub(super) fn place(&self) -> String {
         format!("{}, {}", self.label(), self.data_dir())
     }
@@ -386,31 +447,32 @@ impl ReplicaEntry<'_> {
 
     /// Returns whether the replica is catching up or being rebuilt.
     pub(in crate::cli) fn is_recovering(&self) -> bool {
-        let rebuilds =
-            matches!(self.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt));
-        let is_linked = self.is_alive() && !self.is_unlinked();
-        let follows =
-            self.status.is_some() && !self.is_member() && !self.is_excluded() && is_linked;
-        !self.is_primary() && !self.is_being_removed() && (rebuilds || follows)
+        let is_remaining_mirror = !self.is_primary() && !self.is_being_removed();
+        is_remaining_mirror && (self.is_rebuilding() || self.is_catching_up())
     }
 
-    /// Returns `startup`, `backup`, `catchup` or `streaming`, as in WarehousePG's tables; `None` if
-    /// there is no stream.
-    pub(in crate::cli) fn stream_state(&self) -> Option<&'static str> {
+    /// Returns whether the replica receives log, and will join the in-sync set by itself.
+    fn is_catching_up(&self) -> bool {
+        let may_join = self.status.is_some_and(|status| !status.in_sync && !status.excluded);
+        may_join && self.is_alive() && !self.is_unlinked()
+    }
+
+    /// Returns the state of the stream from its primary; `None` if there is no stream.
+    pub(in crate::cli) fn stream_state(&self) -> Option<StreamState> {
         if self.is_primary() || self.is_excluded() {
             return None;
         }
         if matches!(self.process(), Some(ProcessState::Rebuilding { .. })) {
-            return Some("backup");
+            return Some(StreamState::Backup);
         }
         if !self.is_alive() || self.is_unlinked() {
             return None;
         }
 
         self.status.map(|status| match (status.in_sync, status.durable) {
-            (true, _) => "streaming",
-            (false, Lsn::ZERO) => "startup",
-            (false, _) => "catchup",
+            (true, _) => StreamState::Streaming,
+            (false, Lsn::ZERO) => StreamState::Startup,
+            (false, _) => StreamState::Catchup,
         })
     }
 }

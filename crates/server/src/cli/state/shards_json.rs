@@ -2,7 +2,6 @@
 //!
 //! LSNs are numbers, as last reported.
 
-use outrigger_cluster::internals::ProcessState;
 use outrigger_cluster::internals::admin::ClusterState;
 use serde_json::{Value, json};
 
@@ -30,10 +29,6 @@ fn shard_json(pair: &Pair<'_>) -> Value {
 
 fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
     let status = replica.status;
-    let pid = match replica.process() {
-        Some(ProcessState::Running { pid }) => Some(*pid),
-        _ => None,
-    };
     json!({
         "dbid": replica.dbid().map(|dbid| dbid.0),
         "instance": replica.id().to_string(),
@@ -48,7 +43,7 @@ fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
         "in_touch": status.is_some_and(|status| status.is_reachable),
         "catching_up": replica.is_recovering(),
         "seen": replica.health_text(),
-        "pid": pid,
+        "pid": replica.pid(),
         "durable_lsn": replica.durable().0,
         "commit_lsn": status.and_then(|status| status.commit).unwrap_or_default().0,
         "applied_lsn": status.and_then(|status| status.applied).unwrap_or_default().0,

@@ -1,6 +1,8 @@
 //! `outrigger state -m -c -Q -p`: mirrors, pairs, the catalog's status, and ports.
 //!
-//! The type of mirroring is the configured one, never a guess.
+//! The titles and words are those of WarehousePG's `gpstate`, so that its administrators and their
+//! scripts recognise them. Like `gpstate`, `-m` and `-c` list an instance by the role that it should
+//! have, and say if it acts in the other one.
 
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::Mirroring;
@@ -36,81 +38,99 @@ const PORTS: &[Label] = &[
     ("Client address", "client_addresses"),
 ];
 
+/// The status in `-c` of a content whose replicas both run in their preferred roles.
+const NORMAL_PAIR: &str = "Primary Active, Mirror Available";
+
 /// A page, and whether what it shows calls for exit code 1.
 pub(super) struct CheckedPage {
     pub(super) page: Page,
     pub(super) is_wrong: bool,
 }
 
-/// Returns how mirrors are placed; `None` if that was never recorded.
+/// Returns how mirrors are placed; `None` if that was never recorded. It is never guessed from the
+/// layout.
 pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
     let recorded: ClusterSettings = listed_settings(&state.settings);
     state.settings.contains_key("mirroring").then(|| recorded.placement())
 }
 
+/// A replica that should be a mirror, as `-m` lists it.
+struct PreferredMirror<'a> {
+    replica: &'a ReplicaEntry<'a>,
+    is_synchronized: bool,
+}
+
+impl PreferredMirror<'_> {
+    fn has_failed(&self) -> bool {
+        !self.replica.is_primary() && !is_available(self.replica)
+    }
+
+    fn has_problem(&self) -> bool {
+        self.replica.is_primary() || self.has_failed() || !self.is_synchronized
+    }
+
+    fn row(&self) -> Row {
+        let status = if self.replica.is_primary() {
+            "Acting as Primary"
+        } else if self.has_failed() {
+            "Failed"
+        } else {
+            "Passive"
+        };
+
+        let statuses = [status.into(), data_status(self.is_synchronized)];
+        Row::new(place(self.replica).into_iter().chain(statuses)).bad_if(self.has_problem())
+    }
+}
+
 /// `-m`: the preferred mirrors, and whether any of them has a problem.
 pub(super) fn mirrors(state: &ClusterState) -> CheckedPage {
-    let mut page = Page::default();
     let pairs = data_pairs(state);
-    let mirrors: Vec<_> = pairs
-        .iter()
-        .flat_map(|pair| pair.replicas.iter().map(move |replica| (pair, replica)))
-        .filter(|(_, replica)| !replica.prefers_primary() && !replica.is_being_removed())
-        .collect();
+    let mut mirrors = Vec::new();
+    for pair in &pairs {
+        for replica in pair.remaining().filter(|replica| !replica.prefers_primary()) {
+            mirrors.push(PreferredMirror { replica, is_synchronized: pair.is_synchronized() });
+        }
+    }
 
+    let mut page = Page::default();
     if mirrors.is_empty() {
         page.remark("notes", "Mirroring is not configured");
         return CheckedPage { page, is_wrong: false };
     }
 
-    let kind = mirroring(state).map_or(Cell::Missing("Not recorded"), |kind| {
-        let mut word = kind.to_string();
-        if let Some(first) = word.get_mut(..1) {
-            first.make_ascii_uppercase();
-        }
-        word.into()
-    });
-
+    let kind = mirroring(state).map(|kind| capitalized(kind.to_string()));
+    let kind = Fact::new("Type", "type", Cell::or_missing(kind, "Not recorded"));
     page.line("Current GPDB mirror list and status");
-    page.facts("mirroring", UNTITLED, vec![Fact::new("Type", "type", kind)]).rule();
+    page.facts("mirroring", UNTITLED, vec![kind]).rule();
 
-    let mut acting = 0_usize;
-    let mut failed = 0_usize;
-    let mut behind = 0_usize;
-    let mut rows = Vec::new();
-
-    for (pair, replica) in &mirrors {
-        let synced = pair.is_synchronized();
-        let status = if replica.is_primary() {
-            acting += 1;
-            "Acting as Primary"
-        } else if replica.is_alive() && !replica.is_excluded() {
-            "Passive"
-        } else {
-            failed += 1;
-            "Failed"
-        };
-        if !synced {
-            behind += 1;
-        }
-
-        let data = if synced { "Synchronized" } else { "Not In Sync" };
-        let cells =
-            [replica.host().into(), replica.data_dir().into(), port(replica), status.into()];
-        let row = Row::new(cells.into_iter().chain([data.into()]));
-        rows.push(row.bad_if(status != "Passive" || !synced));
-    }
-
+    let rows = mirrors.iter().map(PreferredMirror::row).collect();
     page.rows("mirrors", UNTITLED, MIRRORS, rows).rule();
-    let warnings = [
+    add_mirror_warnings(&mut page, &mirrors);
+    CheckedPage { page, is_wrong: mirrors.iter().any(PreferredMirror::has_problem) }
+}
+
+fn add_mirror_warnings(page: &mut Page, mirrors: &[PreferredMirror<'_>]) {
+    let acting = mirrors.iter().filter(|mirror| mirror.replica.is_primary()).count();
+    let failed = mirrors.iter().filter(|mirror| mirror.has_failed()).count();
+    let behind = mirrors.iter().filter(|mirror| !mirror.is_synchronized).count();
+
+    for (count, what) in [
         (acting, "configured as mirror(s) are acting as primaries"),
         (failed, "configured as mirror(s) have failed"),
         (behind, "configured as mirror(s) are not synchronized"),
-    ];
-    for (count, what) in warnings.iter().filter(|(count, _)| *count > 0) {
-        page.remark("warnings", format!("warning: {count} segment(s) {what}"));
+    ] {
+        if count > 0 {
+            page.remark("warnings", format!("warning: {count} segment(s) {what}"));
+        }
     }
-    CheckedPage { page, is_wrong: acting + failed + behind > 0 }
+}
+
+fn capitalized(mut word: String) -> String {
+    if let Some(first) = word.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    word
 }
 
 /// `-c`: each primary with its mirror, by preferred role.
@@ -123,38 +143,51 @@ pub(super) fn map(state: &ClusterState) -> Page {
 }
 
 fn map_row(pair: &Pair<'_>) -> Row {
-    let nothing = || Cell::Missing("-");
-    let place = |replica: Option<&ReplicaEntry<'_>>| match replica {
-        Some(replica) => [replica.host().into(), replica.data_dir().into(), port(replica)],
-        None => [nothing(), nothing(), nothing()],
-    };
     let primary = pair.remaining().find(|replica| replica.prefers_primary());
     let mirror = pair.remaining().find(|replica| !replica.prefers_primary());
+    let status = map_status(primary, mirror);
+    let data = if mirror.is_some() { data_status(pair.is_synchronized()) } else { Cell::DASH };
 
-    let is_good = |replica: &ReplicaEntry<'_>| replica.is_alive() && !replica.is_excluded();
-    let status = match (primary, mirror) {
+    let mut cells = vec![status.into(), data];
+    cells.extend(primary.map_or([Cell::DASH; 3], place));
+    cells.extend(mirror.map_or([Cell::DASH; 3], place));
+
+    // A content that has no mirror by design is not marked.
+    let is_normal = status == NORMAL_PAIR && pair.is_synchronized();
+    Row::new(cells).bad_if(mirror.is_some() && !is_normal)
+}
+
+/// Describes the preferred primary and the preferred mirror of a content.
+fn map_status(
+    primary: Option<&ReplicaEntry<'_>>,
+    mirror: Option<&ReplicaEntry<'_>>,
+) -> &'static str {
+    match (primary, mirror) {
         (_, Some(mirror)) if mirror.is_primary() => {
-            if primary.is_some_and(is_good) {
+            if primary.is_some_and(is_available) {
                 "Mirror Active, Primary Available"
             } else {
                 "Mirror Active, Primary Failed"
             }
         }
-        (Some(primary), _) if !is_good(primary) => "Primary Failed",
+        (Some(primary), _) if !is_available(primary) => "Primary Failed",
         (_, None) => "Primary Active, No Mirror",
-        (_, Some(mirror)) if is_good(mirror) => "Primary Active, Mirror Available",
+        (_, Some(mirror)) if is_available(mirror) => NORMAL_PAIR,
         (_, Some(_)) => "Primary Active, Mirror Failed",
-    };
+    }
+}
 
-    let data = match (mirror, pair.is_synchronized()) {
-        (None, _) => nothing(),
-        (_, true) => "Synchronized".into(),
-        (_, false) => "Not In Sync".into(),
-    };
+/// Returns whether a replica runs and may take part, even if it is still catching up.
+fn is_available(replica: &ReplicaEntry<'_>) -> bool {
+    replica.is_alive() && !replica.is_excluded()
+}
 
-    let cells = [status.into(), data].into_iter().chain(place(primary)).chain(place(mirror));
-    let well = status == "Primary Active, Mirror Available" && pair.is_synchronized();
-    Row::new(cells).bad_if(!well && mirror.is_some())
+fn data_status(is_synchronized: bool) -> Cell {
+    if is_synchronized { "Synchronized" } else { "Not In Sync" }.into()
+}
+
+fn place(replica: &ReplicaEntry<'_>) -> [Cell; 3] {
+    [replica.host().into(), replica.data_dir().into(), replica.port().into()]
 }
 
 /// `-Q`: the status in the catalog, without checking the instances; and whether any segment is
@@ -163,22 +196,17 @@ pub(super) fn configured(state: &ClusterState) -> CheckedPage {
     let pairs = data_pairs(state);
     let (up, down): (Vec<_>, Vec<_>) =
         pairs.iter().flat_map(|pair| &pair.replicas).partition(|replica| replica.is_marked_up());
+
     let mut page = Page::default();
-    let count = |count: usize| Cell::from(count as u64);
-    page.facts(
-        "segments",
-        UNTITLED,
-        vec![
-            Fact::new("# of up segments, from configuration table", "up", count(up.len())),
-            Fact::new("# of down segments, from configuration table", "down", count(down.len())),
-        ],
-    );
+    let counts = vec![
+        Fact::new("# of up segments, from configuration table", "up", up.len()),
+        Fact::new("# of down segments, from configuration table", "down", down.len()),
+    ];
+    page.facts("segments", UNTITLED, counts);
 
     if !down.is_empty() {
-        let row = |replica: &&ReplicaEntry<'_>| {
-            Row::new([replica.host().into(), replica.data_dir().into(), port(replica)])
-        };
-        page.rule().rows("down_segments", UNTITLED, DOWN, down.iter().map(row).collect());
+        let rows = down.iter().map(|replica| Row::new(place(replica))).collect();
+        page.rule().rows("down_segments", UNTITLED, DOWN, rows);
     }
     CheckedPage { page, is_wrong: !down.is_empty() }
 }
@@ -194,8 +222,8 @@ pub(super) fn ports(state: &ClusterState) -> Page {
         let cells = [
             replica.host().into(),
             replica.data_dir().into(),
-            port(&replica),
-            Cell::Signed(i64::from(replica.shard.0)),
+            replica.port().into(),
+            replica.shard.into(),
             role(&replica).into(),
             client_addresses(&replica),
         ];
@@ -215,13 +243,9 @@ pub(super) fn role(replica: &ReplicaEntry<'_>) -> &'static str {
     }
 }
 
-pub(super) fn port(replica: &ReplicaEntry<'_>) -> Cell {
-    u64::from(replica.port()).into()
-}
-
 pub(super) fn client_addresses(replica: &ReplicaEntry<'_>) -> Cell {
     match replica.client_addresses() {
-        [] => Cell::Missing("-"),
+        [] => Cell::DASH,
         addresses => Cell::Lines(addresses.to_vec()),
     }
 }

@@ -35,8 +35,7 @@ fn assert_finds(state: &ClusterState, text: &str) {
 }
 
 fn problems_of(state: &ClusterState) -> Value {
-    let CheckedPage { page, is_wrong: wrong } =
-        View { problems: true, ..View::default() }.page(state, &assess(state));
+    let CheckedPage { page, is_wrong: wrong } = View::Problems.page(state, &assess(state));
     assert_eq!(wrong, assess(state).verdict != "Cluster sales is healthy");
     assert_eq!(wrong, !page.text().contains("All segments are running normally"));
     json(&page)
@@ -353,14 +352,14 @@ fn each_segment_is_shown_with_epoch_in_sync_set_and_bytes_left() {
 #[test]
 fn every_view_renders_every_cluster() {
     let views = [
-        View::default(),
-        View { segments: true, ..View::default() },
-        View { problems: true, ..View::default() },
-        View { mirrors: true, ..View::default() },
-        View { map: true, ..View::default() },
-        View { standby: true, ..View::default() },
-        View { configured: true, ..View::default() },
-        View { ports: true, ..View::default() },
+        View::Brief,
+        View::Segments,
+        View::Problems,
+        View::Mirrors,
+        View::Map,
+        View::Standby,
+        View::Configured,
+        View::Ports,
     ];
 
     let worlds = [
@@ -385,9 +384,9 @@ fn every_view_renders_every_cluster() {
 
         let shown = super::as_json(
             state,
-            View::default(),
+            View::Brief,
             &assess(state),
-            &View::default().page(state, &assess(state)).page,
+            &View::Brief.page(state, &assess(state)).page,
             false,
         );
         assert_eq!(shown["contents"].as_array().unwrap().len(), state.shards.len());

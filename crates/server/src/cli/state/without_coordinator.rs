@@ -19,18 +19,16 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
     {
         survey
     } else {
-        // A script gets another kind of object only if it asks for it.
+        // This table is another kind of JSON object than a script expects from `state`, so it is
+        // printed only if the script has named the agents.
         return Ok(());
     };
 
     let mut rows = Vec::new();
     for (host, instances) in &survey.hosts {
-        rows.extend(instances.iter().flatten().map(|instance| row(host, instance)));
-        if instances.is_none() {
-            let text = format!("its agent ({}) does not answer", host.agent_addresses.join(", "));
-            let none = Cell::Missing("-");
-            let cells = [host.name.as_str().into(), none.clone(), none, text.into()];
-            rows.push(Row::new(cells).bad_if(true));
+        match instances {
+            Some(instances) => rows.extend(instances.iter().map(|instance| row(host, instance))),
+            None => rows.push(silent_agent_row(host)),
         }
     }
 
@@ -43,6 +41,11 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
     if client.json { page.print(true) } else { page.print_wrapped() }
 }
 
+fn silent_agent_row(host: &Host) -> Row {
+    let text = format!("its agent ({}) does not answer", host.agent_addresses.join(", "));
+    Row::new([host.name.as_str().into(), Cell::DASH, Cell::DASH, text.into()]).bad_if(true)
+}
+
 fn row(host: &Host, instance: &InstanceInventory) -> Row {
     let process = match &instance.process {
         ProcessState::Running { pid } => format!("runs as process {pid}"),
@@ -53,8 +56,11 @@ fn row(host: &Host, instance: &InstanceInventory) -> Row {
         ProcessState::Removed => "removed".to_owned(),
     };
 
-    let dbid = u64::from(instance.dbid.0);
-    let content = i64::from(instance.spec.shard.0);
-    Row::new([host.name.as_str().into(), dbid.into(), Cell::Signed(content), process.into()])
-        .bad_if(matches!(instance.process, ProcessState::Exited { .. }))
+    Row::new([
+        host.name.as_str().into(),
+        instance.dbid.into(),
+        instance.spec.shard.into(),
+        process.into(),
+    ])
+    .bad_if(matches!(instance.process, ProcessState::Exited { .. }))
 }

@@ -127,9 +127,7 @@ fn nothing_looks_healthy_while_only_the_archive_is_broken() {
 
     let found = with_archive(&report);
     assert_eq!(found.verdict, "Cluster sales needs attention: archiving fails or lags");
-    for view in
-        [View { problems: true, ..View::default() }, View { segments: true, ..View::default() }]
-    {
+    for view in [View::Problems, View::Segments] {
         let CheckedPage { page, is_wrong: wrong } = view.page(&healthy(), &found);
         assert!(wrong);
         assert!(!page.text().contains("normally"));

@@ -14,14 +14,14 @@ fn pages() -> Vec<Page> {
     }
 
     let views = [
-        View::default(),
-        View { segments: true, ..View::default() },
-        View { problems: true, ..View::default() },
-        View { mirrors: true, ..View::default() },
-        View { map: true, ..View::default() },
-        View { standby: true, ..View::default() },
-        View { configured: true, ..View::default() },
-        View { ports: true, ..View::default() },
+        View::Brief,
+        View::Segments,
+        View::Problems,
+        View::Mirrors,
+        View::Map,
+        View::Standby,
+        View::Configured,
+        View::Ports,
     ];
     let states = [lost_host, failed_over(), catching_up(), rebuilding(), double_fault()];
     states
