@@ -40,7 +40,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Load balancers ask for this page under names of their own, so it tells its status to everybody.
 pub(crate) const HEALTH_PATH: &str = "/health";
 
+/// What a process serves.
 pub(crate) struct Pages {
+    /// The names under which it answers.
     pub(crate) names: HostNames,
     /// Returns the page of a path.
     pub(crate) page: Box<dyn Fn(&str) -> Response + Send + Sync>,
@@ -120,6 +122,7 @@ pub(crate) async fn serve(listener: TcpListener, transport: Transport, pages: Ar
         if open.len() >= MAX_CONNECTIONS
             && let Some(oldest) = open.pop_front()
         {
+            // Waiting for the task makes sure that its socket is closed before the next one opens.
             oldest.abort();
             drop(oldest.await);
         }
@@ -145,11 +148,11 @@ struct Certificate {
 
 impl Certificate {
     fn read(file: &Path) -> io::Result<Self> {
-        let failed = |cause| io::Error::other(format!("{}: {cause}", file.display()));
-        let pem = read_key(file).map_err(|cause| failed(cause.to_string()))?;
+        let name = file.display();
+        let pem = read_key(file).map_err(|cause| io::Error::other(format!("{name}: {cause}")))?;
 
         let advice = "`metrics_tls` needs a PEM file with a certificate and its key";
-        Self::parse(&pem).map_err(|cause| failed(format!("{cause}; {advice}")))
+        Self::parse(&pem).map_err(|cause| io::Error::other(format!("{name}: {cause}; {advice}")))
     }
 
     fn parse(pem: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
@@ -199,15 +202,8 @@ fn respond(
         return Response::error(StatusCode::METHOD_NOT_ALLOWED, "the pages are read-only");
     }
 
-    // A request without `Host` passes, because only a browser can be misled, and it sends one.
-    let is_own_name = request.headers().get_all(header::HOST).iter().all(|host| {
-        let name = name_of(&String::from_utf8_lossy(host.as_bytes()));
-        pages.names.contains(&name)
-            || certificate.is_some_and(|certificate| certificate.is_valid_for(&name))
-    });
-
     let path = request.uri().path();
-    if is_own_name {
+    if is_for_own_name(request, pages, certificate) {
         (pages.page)(path)
     } else if path == HEALTH_PATH {
         Response { body: String::new(), ..(pages.page)(path) }
@@ -217,6 +213,21 @@ fn respond(
             "this host does not know itself by that name; add it to `metrics_hosts`",
         )
     }
+}
+
+/// Returns whether a request names this host. Otherwise a foreign web site could point its own name
+/// at this address, and read the pages through a visitor's browser (DNS rebinding).
+fn is_for_own_name(
+    request: &Request<Incoming>,
+    pages: &Pages,
+    certificate: Option<&Certificate>,
+) -> bool {
+    // A request without `Host` passes, because only a browser can be misled, and it sends one.
+    request.headers().get_all(header::HOST).iter().all(|host| {
+        let name = name_of(&String::from_utf8_lossy(host.as_bytes()));
+        pages.names.contains(&name)
+            || certificate.is_some_and(|certificate| certificate.is_valid_for(&name))
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use outrigger_archive::Failure;
+use outrigger_archive::{Failure, Time};
 use outrigger_cluster::internals::ArchiveReport;
 use outrigger_cluster::internals::admin::{ClusterState, Diagnostics};
 
@@ -22,10 +22,13 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
     metrics::with_local_recorder(&recorder, || {
         describe();
         record(state);
+
         let assessment = Assessment::new(state, diagnostics, Vec::new(), SystemTime::now());
         set("outrigger_cluster_needs_attention", &[], assessment.is_wrong());
+
         let lists = certificate_files::revocation_lists(state, diagnostics);
         set("outrigger_cluster_revocation_lists", &[], lists.len() as u64);
+
         if let Some(report) = ArchiveReport::of(diagnostics) {
             record_archive(&report);
         }
@@ -69,15 +72,9 @@ fn record(state: &ClusterState) {
 fn record_archive(report: &ArchiveReport) {
     set("outrigger_archive_needs_attention", &[], !archive::problems(report).is_empty());
     let verified = &report.verification;
-    let record_use = |archive: &str, moment, failure: Option<&Failure>| {
-        let labels = [("archive", archive.to_owned())];
-        gauge!("outrigger_archive_age_seconds", &labels).set(report.age(moment));
-        let since = failure.map_or(0, |failure| failure.since.0 / 1_000_000);
-        set("outrigger_archive_last_error_timestamp_seconds", &labels, since);
-    };
 
     if report.settings.location.is_some() {
-        record_use("written", report.restorable_until(), report.archive_failure());
+        record_progress(report, "written", report.restorable_until(), report.archive_failure());
         set("outrigger_archive_lost_objects", &[], verified.lost_objects);
         for (name, time) in [
             ("outrigger_archive_verified_timestamp_seconds", verified.verified_at),
@@ -90,8 +87,22 @@ fn record_archive(report: &ArchiveReport) {
     }
 
     if report.settings.follow.is_some() {
-        record_use("followed", report.followed_until(), report.follow_failure());
+        record_progress(report, "followed", report.followed_until(), report.follow_failure());
     }
+}
+
+/// Records the age and the last error of the archive that the cluster writes, or follows.
+fn record_progress(
+    report: &ArchiveReport,
+    archive: &str,
+    complete_until: Option<Time>,
+    failure: Option<&Failure>,
+) {
+    let labels = [("archive", archive.to_owned())];
+    gauge!("outrigger_archive_age_seconds", &labels).set(report.age(complete_until));
+
+    let since = failure.map_or(0, |failure| failure.since.0 / 1_000_000);
+    set("outrigger_archive_last_error_timestamp_seconds", &labels, since);
 }
 
 fn set(name: &'static str, labels: &[(&'static str, String)], value: impl Into<u64>) {

@@ -1,4 +1,7 @@
 //! The cluster at a glance. `top` and the status page only lay it out.
+//!
+//! An [`Overview`] is serialised as it is, for `top --json` and for `status.js`, so the names of its
+//! fields are an interface.
 
 use std::num::NonZeroU64;
 use std::time::SystemTime;
@@ -15,6 +18,7 @@ use crate::cli::state::replicas::{Pair, ReplicaEntry, pairs};
 use crate::cli::state::{archive, problems, tables};
 use crate::cli::time::utc;
 
+/// The number of events of the history that are shown.
 const EVENTS: usize = 30;
 
 #[derive(Debug, Serialize)]
@@ -95,13 +99,7 @@ impl Overview {
         Self {
             name: state.name.clone(),
             assessment: Assessment::new(state, diagnostics, Vec::new(), SystemTime::now()),
-            summary: format!(
-                "{} of {} hosts connected, {} of {} replicas in sync",
-                state.hosts.iter().filter(|host| host.agent_connected).count(),
-                state.hosts.len(),
-                replicas.iter().filter(|replica| replica.is_sound()).count(),
-                replicas.len(),
-            ),
+            summary: summary(&state.hosts, &replicas),
             mirroring: tables::mirroring(state).map(|kind| kind.to_string()),
             contents: pairs.iter().map(|pair| content(pair, rates)).collect(),
             hosts: state.hosts.iter().map(|member| host(member, &replicas)).collect(),
@@ -113,6 +111,16 @@ impl Overview {
             history: history.iter().rev().filter_map(event).take(EVENTS).collect(),
         }
     }
+}
+
+fn summary(hosts: &[HostState], replicas: &[&ReplicaEntry<'_>]) -> String {
+    format!(
+        "{} of {} hosts connected, {} of {} replicas in sync",
+        hosts.iter().filter(|host| host.agent_connected).count(),
+        hosts.len(),
+        replicas.iter().filter(|replica| replica.is_sound()).count(),
+        replicas.len(),
+    )
 }
 
 fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
@@ -140,16 +148,17 @@ fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
 }
 
 fn host(host: &HostState, replicas: &[&ReplicaEntry<'_>]) -> Host {
-    let here = || replicas.iter().filter(|replica| replica.host() == host.host.name);
+    let here = replicas.iter().filter(|replica| replica.host() == host.host.name);
     let level = if !host.agent_connected {
         Level::Critical
-    } else if here().all(|replica| replica.is_sound() && !replica.is_waiting()) {
+    } else if here.clone().all(|replica| replica.is_sound() && !replica.is_waiting()) {
         Level::Ok
     } else {
         Level::Warning
     };
 
-    let reports = here().filter(|replica| replica.is_alive()).filter_map(|replica| replica.status);
+    // The last report of a replica that is gone may be long out of date.
+    let reports = here.filter(|replica| replica.is_alive()).filter_map(|replica| replica.status);
     let disks = reports.filter_map(|status| Some((status.free_bytes?, status.usage?.disk_bytes)));
     let (free_bytes, disk_bytes) = disks.min().unzip();
     let disk_bytes = disk_bytes.map(|size| size.map_or(0, NonZeroU64::get));
@@ -187,7 +196,8 @@ fn operation(operation: &OperationState) -> Operation {
     Operation { id: id.0, administrator, title, step, percent: operation.percent() }
 }
 
-/// Leaves WarehousePG's rows to `catalog`, because the history also has their events in words.
+/// Returns the time and the text of an event. The rows in WarehousePG's wording are left out, because
+/// the history also has their events in plain words. `outrigger catalog` shows both.
 fn event(entry: &HistoryEntry) -> Option<[String; 2]> {
     let mut text = entry.description.replace("contentid", "content");
     if let Some(dbid) = entry.dbid
@@ -199,5 +209,7 @@ fn event(entry: &HistoryEntry) -> Option<[String; 2]> {
     if text.starts_with(STATUS_ROW_PREFIX) {
         return None;
     }
-    Some([format!("{:.19}", utc(entry.at)), text])
+
+    let to_the_second = format!("{:.19}", utc(entry.at));
+    Some([to_the_second, text])
 }

@@ -24,6 +24,7 @@ use crate::cli::state::replicas::CATALOG;
 use crate::host_names::HostNames;
 use crate::http::{self, Pages, Response, Transport};
 
+/// The pause between two samples of the load, and between two attempts to open a port.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a process serves its pages.
@@ -72,11 +73,13 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
         runtime.spawn(serve_on(address, transport.clone(), Arc::clone(&pages)));
     }
 
-    let run = move || runtime.block_on(site.keep_sampling());
-    std::thread::Builder::new().name("pages".to_owned()).spawn(run)?;
+    std::thread::Builder::new()
+        .name("pages".to_owned())
+        .spawn(move || runtime.block_on(site.keep_sampling()))?;
     Ok(())
 }
 
+/// Serves the pages at one address, and keeps trying until its port can be opened.
 async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
     let mut logged = None;
     loop {
@@ -101,9 +104,21 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
     }
 }
 
+/// Returns the address of the pages of a process that listens at `listen`.
 fn page_address(listen: &str, port_offset: u16) -> Option<String> {
     let (host, port) = listen.rsplit_once(':')?;
     Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(port_offset)?))
+}
+
+fn json_page(value: &Value) -> Response {
+    Response::ok("application/json", value.to_string())
+}
+
+fn health(report: Option<&ClusterReport>) -> Response {
+    match process_health() {
+        Ok(()) => Response::ok("text/plain", format!("ok\n{}", warnings(report))),
+        Err(reason) => Response::error(StatusCode::SERVICE_UNAVAILABLE, reason),
+    }
 }
 
 /// Returns the lines that follow "ok" in the coordinator's health. They do not change its status,
@@ -116,6 +131,7 @@ fn warnings(report: Option<&ClusterReport>) -> String {
     findings.iter().map(|finding| format!("warning: {}\n", finding.what)).collect()
 }
 
+/// What the pages of this process are made from.
 struct Site {
     metrics: PrometheusHandle,
     rates: Mutex<Rates>,
@@ -124,6 +140,7 @@ struct Site {
 }
 
 impl Site {
+    /// Samples the load while this process is the coordinator, and forgets it when it no longer is.
     async fn keep_sampling(&self) {
         loop {
             self.metrics.run_upkeep();
@@ -138,35 +155,46 @@ impl Site {
     }
 
     fn page(&self, path: &str) -> Response {
-        let json = |value: Value| Response::ok("application/json", value.to_string());
-        let missing =
-            Response::error(StatusCode::NOT_FOUND, "this process serves /metrics and /health");
-        match (path, cluster_report().as_deref()) {
-            (http::HEALTH_PATH, report) => match process_health() {
-                Ok(()) => Response::ok("text/plain", format!("ok\n{}", warnings(report))),
-                Err(reason) => Response::error(StatusCode::SERVICE_UNAVAILABLE, reason),
-            },
-            ("/metrics", report) => {
-                let mut text = process_metrics::render(&self.metrics);
-                if let Some(ClusterReport::Active { state, diagnostics, .. }) = report {
-                    text.push_str(&cluster_metrics::render(state, diagnostics));
-                }
-                Response::ok("text/plain; version=0.0.4", text)
-            }
-            _ if !self.has_status_page => missing,
+        let report = cluster_report();
+        let report = report.as_deref();
+
+        let page = match path {
+            http::HEALTH_PATH => Some(health(report)),
+            "/metrics" => Some(self.metrics(report)),
+            _ if self.has_status_page => self.coordinator_page(path, report),
+            _ => None,
+        };
+        page.unwrap_or_else(|| {
+            Response::error(StatusCode::NOT_FOUND, "this process serves /metrics and /health")
+        })
+    }
+
+    fn metrics(&self, report: Option<&ClusterReport>) -> Response {
+        let mut text = process_metrics::render(&self.metrics);
+        if let Some(ClusterReport::Active { state, diagnostics, .. }) = report {
+            text.push_str(&cluster_metrics::render(state, diagnostics));
+        }
+        Response::ok("text/plain; version=0.0.4", text)
+    }
+
+    /// Returns a page that only a coordinator or a standby has; `None` for an unknown path.
+    fn coordinator_page(&self, path: &str, report: Option<&ClusterReport>) -> Option<Response> {
+        Some(match (path, report) {
             ("/", _) => Response::ok("text/html", include_str!("status.html")),
             ("/status.css", _) => Response::ok("text/css", include_str!("status.css")),
             ("/status.js", _) => Response::ok("text/javascript", include_str!("status.js")),
-            ("/status.json", Some(report)) => json(self.status(report)),
-            ("/targets", Some(ClusterReport::Active { state, .. })) => json(self.targets(state)),
-            ("/targets", Some(ClusterReport::Standby { .. })) => json(json!([])),
+            ("/status.json", Some(report)) => json_page(&self.status(report)),
+            ("/targets", Some(ClusterReport::Active { state, .. })) => {
+                json_page(&self.targets(state))
+            }
+            ("/targets", Some(ClusterReport::Standby { .. })) => json_page(&json!([])),
             // After an error, Prometheus keeps the targets that it knows.
             ("/status.json" | "/targets", None) => Response::error(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "this process is not the coordinator now",
             ),
-            _ => missing,
-        }
+            _ => return None,
+        })
     }
 
     fn status(&self, report: &ClusterReport) -> Value {
@@ -190,12 +218,8 @@ impl Site {
     /// Lists agents and instances for the HTTP service discovery of Prometheus. It knows the
     /// coordinator and the standby already, because it asks them.
     fn targets(&self, state: &ClusterState) -> Value {
-        let target = |addresses: &[String], labels: Value| {
-            let address = page_address(addresses.first()?, self.port_offset)?;
-            Some(json!({ "targets": [address], "labels": labels }))
-        };
         let agents = state.hosts.iter().filter_map(|member| {
-            target(&member.host.agent_addresses, json!({ "host": member.host.name }))
+            self.target(&member.host.agent_addresses, json!({ "host": member.host.name }))
         });
 
         // An embedder's program has metrics of its own, or none.
@@ -206,8 +230,13 @@ impl Site {
             let content = instance.row.shard.to_string();
             let dbid = instance.dbid.to_string();
             let labels = json!({ "host": instance.row.host, "content": content, "dbid": dbid });
-            target(&instance.row.addresses, labels)
+            self.target(&instance.row.addresses, labels)
         });
         agents.chain(instances).collect()
+    }
+
+    fn target(&self, addresses: &[String], labels: Value) -> Option<Value> {
+        let address = page_address(addresses.first()?, self.port_offset)?;
+        Some(json!({ "targets": [address], "labels": labels }))
     }
 }

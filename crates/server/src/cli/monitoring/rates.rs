@@ -1,4 +1,6 @@
 //! The load of a cluster over the last minutes, from its consecutive states.
+//!
+//! Instances report totals since their start, so a rate is the difference of two states.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -18,7 +20,7 @@ pub(super) struct Sample {
     pub(super) commits_per_second: f64,
     /// The mean; `None` without commits.
     pub(super) latency_micros: Option<u64>,
-    /// That of the mirror which is furthest behind.
+    /// The lag of the mirror that is furthest behind.
     lag_bytes: u64,
 }
 
@@ -35,9 +37,11 @@ pub(super) struct Rates {
 impl Rates {
     /// Takes the state as of `at`. A state that is recorded again changes nothing.
     pub(super) fn record(&mut self, at: Instant, state: &ClusterState) {
-        let replicas = || state.shards.iter().flat_map(|shard| &shard.replicas);
-        let totals =
-            replicas().filter_map(|replica| Some((replica.instance, replica.usage?))).collect();
+        let replicas = state.shards.iter().flat_map(|shard| &shard.replicas);
+        let totals = replicas
+            .clone()
+            .filter_map(|replica| Some((replica.instance, replica.usage?)))
+            .collect();
         let before = std::mem::replace(&mut self.totals, totals);
         let Some(began) = self.recorded_at.replace(at) else { return };
         if began >= at {
@@ -51,7 +55,7 @@ impl Rates {
 
         for (instance, now) in &self.totals {
             let Some(old) = before.get(instance) else { continue };
-            // The totals of an instance that was restarted have begun again.
+            // An instance that was restarted counts from zero again.
             let Some(new) = now.commits.checked_sub(old.commits) else { continue };
             self.of_instances.insert(*instance, new as f64 / seconds);
             commits = commits.saturating_add(new);
@@ -62,7 +66,7 @@ impl Rates {
             seconds,
             commits_per_second: commits as f64 / seconds,
             latency_micros: micros.checked_div(commits),
-            lag_bytes: replicas().map(|replica| replica.lag_bytes).max().unwrap_or(0),
+            lag_bytes: replicas.map(|replica| replica.lag_bytes).max().unwrap_or(0),
         });
 
         if self.samples.len() > SAMPLES {

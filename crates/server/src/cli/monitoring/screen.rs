@@ -1,4 +1,8 @@
 //! The screen of `outrigger top`: what it shows, and what the keys do.
+//!
+//! It has a head with the verdict, a body that scrolls, and a row of tabs. The first tab shows all
+//! sections of the body, and each other tab one of them. The caller supplies the answers, the keys
+//! and the time.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +15,9 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Tabs, Wrap};
 
 use super::overview::{Content, Host, Operation, Overview, Replica};
+use crate::Error;
 use crate::cli::page::Fact;
-use crate::cli::state::findings::Level;
+use crate::cli::state::findings::{Assessment, Level};
 use crate::cli::state::replicas::CATALOG;
 use crate::colour::Colours;
 use crate::wrap::wrap;
@@ -20,6 +25,8 @@ use crate::wrap::wrap;
 const TABS: [&str; 6] = ["All", "Contents", "Hosts", "Problems", "Archive", "History"];
 const CONTENTS: [&str; 6] = ["Content", "Primary", "Mirrors", "Lag", "Commits/s", "State"];
 const HOSTS: [&str; 7] = ["Host", "Agent", "Primaries", "Mirrors", "Out", "Free", "Catalog"];
+const HISTORY: [&str; 2] = ["Time (UTC)", "Event"];
+/// The number of lines by which Page Up and Page Down scroll.
 const PAGE_LINES: usize = 10;
 /// From this age on, the screen says how old its answer is.
 const OUTDATED_AFTER: Duration = Duration::from_secs(3);
@@ -27,10 +34,13 @@ const OUTDATED_AFTER: Duration = Duration::from_secs(3);
 #[derive(Default, Debug)]
 pub(super) struct Screen {
     has_colours: bool,
+    /// The last overview, and when it arrived.
     latest: Option<(Instant, Overview)>,
     /// Why the last request failed.
     error: Option<String>,
+    /// An index into [`TABS`].
     tab: usize,
+    /// How far the body is scrolled.
     first_line: usize,
 }
 
@@ -40,13 +50,13 @@ impl Screen {
     }
 
     /// Takes an answer. After an error the last overview stays, marked as outdated.
-    pub(super) fn update(&mut self, now: Instant, answer: Result<Overview, String>) {
+    pub(super) fn update(&mut self, now: Instant, answer: Result<Overview, Error>) {
         match answer {
             Ok(overview) => {
                 self.latest = Some((now, overview));
                 self.error = None;
             }
-            Err(error) => self.error = Some(error),
+            Err(error) => self.error = Some(error.to_string()),
         }
     }
 
@@ -90,21 +100,14 @@ impl Screen {
     fn head(&self, now: Instant) -> Vec<Line<'static>> {
         const SILENT: &str = "No coordinator answers";
 
-        let age = |at: &Instant| now.duration_since(*at).as_secs();
         let (level, headline, summary) = match (&self.latest, &self.error) {
             (Some((at, overview)), None) => {
-                let latency = overview.samples.last().and_then(|sample| sample.latency_micros);
-                let summary = if now.duration_since(*at) >= OUTDATED_AFTER {
-                    format!("{} s ago, {}", age(at), overview.summary)
-                } else if let Some(micros) = latency {
-                    format!("{}, {micros} us per commit", overview.summary)
-                } else {
-                    overview.summary.clone()
-                };
-                (overview.assessment.level, overview.assessment.verdict.as_str(), summary)
+                let Assessment { level, verdict, .. } = &overview.assessment;
+                (*level, verdict.as_str(), summary(overview, now.duration_since(*at)))
             }
             (Some((at, _)), Some(_)) => {
-                (Level::Critical, SILENT, format!("the tables are {} s old", age(at)))
+                let age = now.duration_since(*at).as_secs();
+                (Level::Critical, SILENT, format!("the tables are {age} s old"))
             }
             (None, Some(_)) => (Level::Critical, SILENT, String::new()),
             (None, None) => (Level::Ok, "Asking the coordinator", String::new()),
@@ -113,42 +116,51 @@ impl Screen {
     }
 
     fn body(&self, width: Option<usize>) -> Vec<Line<'static>> {
-        let error = self.error.as_ref().map(|text| wrap(text, 0, width));
-        let error = error.iter().flat_map(|text| text.lines());
-        let mut lines: Vec<_> = error.map(|line| Line::from(line.to_owned())).collect();
+        let mut lines = Vec::new();
+        if let Some(error) = &self.error {
+            lines.extend(plain_lines(&wrap(error, 0, width)));
+        }
         let Some((_, overview)) = &self.latest else { return lines };
 
         for Operation { title, step, percent, .. } in &overview.operations {
             lines.push(format!("Running: {title}: {step} ({percent}%)").into());
         }
 
-        let Overview { assessment, contents, hosts, replicas, .. } = overview;
-        let contents =
-            self.table(CONTENTS, contents.iter().map(|content| content_row(content, replicas)));
-        let hosts = self.table(HOSTS, hosts.iter().map(|host| host_row(host, replicas)));
-        let history = overview.history.iter().map(|event| (Level::Ok, event.clone()));
-        let history = self.table(["Time (UTC)", "Event"], history);
-        let archive = overview.archive_text.lines().skip(1).map(|line| Line::from(line.to_owned()));
-
-        let mut problems = Vec::new();
-        for finding in &assessment.findings {
-            problems.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
-            for Fact { title: name, value: cell, .. } in finding.facts().iter().skip(1) {
-                for line in cell.text().lines() {
-                    let text = wrap(&format!("  {name}: {line}"), 4, width);
-                    problems.extend(text.lines().map(|line| Line::from(line.to_owned())));
-                }
-            }
-        }
-
-        if problems.is_empty() {
-            problems.push("No problems".into());
-        }
-
-        for (tab, section) in (1..).zip([contents, hosts, problems, archive.collect(), history]) {
+        for (tab, section) in (1..).zip(self.sections(overview, width)) {
             if self.tab == 0 || self.tab == tab {
                 lines.push(Line::default());
                 lines.extend(section);
+            }
+        }
+        lines
+    }
+
+    /// Returns the sections of the body, in the order of their tabs.
+    fn sections(&self, overview: &Overview, width: Option<usize>) -> [Vec<Line<'static>>; 5] {
+        let Overview { assessment, contents, hosts, replicas, history, .. } = overview;
+        [
+            self.table(CONTENTS, contents.iter().map(|content| content_row(content, replicas))),
+            self.table(HOSTS, hosts.iter().map(|host| host_row(host, replicas))),
+            self.problems(assessment, width),
+            // The text begins with the rule that sets it apart in `outrigger state`.
+            plain_lines(&overview.archive_text).skip(1).collect(),
+            self.table(HISTORY, history.iter().map(|event| (Level::Ok, event.clone()))),
+        ]
+    }
+
+    fn problems(&self, assessment: &Assessment, width: Option<usize>) -> Vec<Line<'static>> {
+        if assessment.findings.is_empty() {
+            return vec!["No problems".into()];
+        }
+
+        let mut lines = Vec::new();
+        for finding in &assessment.findings {
+            // The first fact is the heading of the others.
+            lines.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
+            for Fact { title, value, .. } in finding.facts().iter().skip(1) {
+                for line in value.text().lines() {
+                    lines.extend(plain_lines(&wrap(&format!("  {title}: {line}"), 4, width)));
+                }
             }
         }
         lines
@@ -162,15 +174,14 @@ impl Screen {
     ) -> Vec<Line<'static>> {
         let mut rows = vec![(columns.map(str::to_owned), Style::new().bold().underlined())];
         rows.extend(body.map(|(level, cells)| (cells, self.style(level))));
-        let width =
-            |column| rows.iter().filter_map(|(row, _)| row.get(column)).map(String::len).max();
-        let widths: Vec<usize> = (0..N).filter_map(width).collect();
 
-        let line = |(cells, style): &([String; N], Style)| {
-            let cells = cells.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
-            Line::styled(cells.collect::<Vec<_>>().join("  ").trim_end().to_owned(), *style)
-        };
-        rows.iter().map(line).collect()
+        let mut widths = [0; N];
+        for (cells, _) in &rows {
+            for (width, cell) in widths.iter_mut().zip(cells) {
+                *width = cell.len().max(*width);
+            }
+        }
+        rows.iter().map(|(cells, style)| Line::styled(aligned(cells, &widths), *style)).collect()
     }
 
     fn style(&self, level: Level) -> Style {
@@ -183,37 +194,66 @@ impl Screen {
     }
 }
 
+/// Returns the line below the verdict, for an overview of this age.
+fn summary(overview: &Overview, age: Duration) -> String {
+    let latency = overview.samples.last().and_then(|sample| sample.latency_micros);
+    if age >= OUTDATED_AFTER {
+        format!("{} s ago, {}", age.as_secs(), overview.summary)
+    } else if let Some(micros) = latency {
+        format!("{}, {micros} us per commit", overview.summary)
+    } else {
+        overview.summary.clone()
+    }
+}
+
+fn plain_lines(text: &str) -> impl Iterator<Item = Line<'static>> {
+    text.lines().map(|line| Line::from(line.to_owned()))
+}
+
+fn aligned(cells: &[String], widths: &[usize]) -> String {
+    let cells = cells.iter().zip(widths).map(|(cell, &width)| format!("{cell:width$}"));
+    cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+}
+
 fn content_row(content: &Content, replicas: &[Replica]) -> (Level, [String; 6]) {
-    let place = |replica: &Replica| match &replica.trouble {
-        Some(trouble) => format!("{} ({trouble})", replica.host),
-        None => replica.host.clone(),
-    };
-    let places = |is_primary| {
-        let all = replicas.iter().filter(|replica| replica.content == content.id);
-        all.filter(|replica| replica.is_primary == is_primary)
-            .map(place)
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
+    let (primaries, mirrors): (Vec<_>, Vec<_>) = replicas
+        .iter()
+        .filter(|replica| replica.content == content.id)
+        .partition(|replica| replica.is_primary);
 
     // The sign sets an id apart from the counts in the table of hosts.
     let name =
         if content.id == CATALOG.0 { "catalog".to_owned() } else { format!("#{}", content.id) };
     let lag = or_dash(content.lag_bytes.map(HumanBytes));
     let rate = or_dash(content.commits_per_second.map(f64::round));
-    (content.level, [name, places(true), places(false), lag, rate, content.condition.to_owned()])
+    let condition = content.condition.to_owned();
+    (content.level, [name, places(&primaries), places(&mirrors), lag, rate, condition])
+}
+
+/// Lists the hosts of these replicas, each with the replica's trouble if it has any.
+fn places(replicas: &[&Replica]) -> String {
+    let places = replicas.iter().map(|replica| match &replica.trouble {
+        Some(trouble) => format!("{} ({trouble})", replica.host),
+        None => replica.host.clone(),
+    });
+    places.collect::<Vec<_>>().join(", ")
 }
 
 fn host_row(host: &Host, replicas: &[Replica]) -> (Level, [String; 7]) {
     let here = replicas.iter().filter(|replica| replica.host == host.name);
     let (sound, out): (Vec<_>, Vec<_>) = here.partition(|replica| replica.trouble.is_none());
-    let data = || sound.iter().filter(|replica| replica.content != CATALOG.0);
     let catalog = sound.iter().find(|replica| replica.content == CATALOG.0);
+    let (primaries, mirrors): (Vec<&Replica>, Vec<&Replica>) = sound
+        .iter()
+        .copied()
+        .filter(|replica| replica.content != CATALOG.0)
+        .partition(|replica| replica.is_primary);
+
     let cells = [
         host.name.clone(),
         if host.is_connected { "connected" } else { "no answer" }.to_owned(),
-        data().filter(|replica| replica.is_primary).count().to_string(),
-        data().filter(|replica| !replica.is_primary).count().to_string(),
+        primaries.len().to_string(),
+        mirrors.len().to_string(),
         out.len().to_string(),
         or_dash(host.free_bytes.map(HumanBytes)),
         or_dash(catalog.map(|replica| if replica.is_primary { "coordinator" } else { "standby" })),

@@ -116,7 +116,7 @@ fn top_does_not_call_a_cluster_healthy_that_does_not_answer() {
     assert!(draw(&mut screen, now, 80, 24).contains("healthy"));
     assert!(draw(&mut screen, now + Duration::from_secs(5), 80, 24).contains("5 s ago"));
 
-    screen.update(now, Err("connection refused".to_owned()));
+    screen.update(now, Err(crate::Error::Partial("connection refused".to_owned())));
     let text = draw(&mut screen, now + Duration::from_secs(7), 80, 24);
     for words in ["7 s old", "connection refused", "sdw2"] {
         assert!(text.contains(words), "{text}");

@@ -1,7 +1,8 @@
 //! `outrigger top`: a live view of the cluster in the terminal.
 //!
-//! It outlasts the loss of the coordinator, and keys never wait for the network. The terminal is
-//! restored also after SIGTERM.
+//! Asking and drawing run side by side, so keys never wait for the network, and the view survives
+//! the loss of the coordinator. Signals are caught, so that the terminal is restored after SIGTERM
+//! too. Without a terminal, or with `--json`, the view is printed once.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -16,7 +17,7 @@ use ratatui::termion::event::Key;
 use ratatui::termion::input::TermRead;
 use ratatui::termion::raw::IntoRawMode;
 use ratatui::termion::screen::IntoAlternateScreen;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -51,13 +52,11 @@ impl Top {
         Ok(Verdict::Good)
     }
 
+    /// Draws the screen after every key and every answer, until the user quits.
     async fn show(self, mut signals: Signals) -> io::Result<()> {
         let output = io::stdout().into_raw_mode()?.into_alternate_screen()?;
         let mut terminal = Terminal::new(TermionBackend::new(output))?;
-        let (pressed, mut keys) = unbounded_channel();
-        std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
-            io::stdin().keys().map_while(Result::ok).try_for_each(|key| pressed.send(key))
-        })?;
+        let mut keys = read_keys()?;
 
         let (answered, mut answers) = unbounded_channel();
         let mut polling = std::pin::pin!(self.poll(answered));
@@ -77,10 +76,11 @@ impl Top {
         }
     }
 
-    async fn poll(&self, answers: UnboundedSender<Result<Overview, String>>) {
+    /// Asks the coordinator once in each interval, until nobody takes the answers.
+    async fn poll(&self, answers: UnboundedSender<Result<Overview, Error>>) {
         let mut rates = Rates::default();
         loop {
-            let answer = self.ask(&mut rates).await.map_err(|error| error.to_string());
+            let answer = self.ask(&mut rates).await;
             if answers.send(answer).is_err() {
                 return;
             }
@@ -131,14 +131,28 @@ impl Top {
             }
         }
 
-        // The standby's answer says what to do, so no address hides another one.
-        let all = errors.into_values().reduce(|all, other| match (all, other) {
-            (Error::Library(all), Error::Library(other)) => {
-                let causes = format!("{}; {other}", all.cause());
-                outrigger_node::Error::new(all.kind(), causes).into()
-            }
-            (all, _) => all,
-        });
-        Err(all.unwrap_or_else(|| Error::Partial("no answer".to_owned())))
+        // The standby's error says what to do, so the first error must not hide the others.
+        let error = errors.into_values().reduce(join_errors);
+        Err(error.unwrap_or_else(|| Error::Partial("no answer".to_owned())))
+    }
+}
+
+/// Reads the keyboard on a thread of its own, because standard input blocks.
+fn read_keys() -> io::Result<UnboundedReceiver<Key>> {
+    let (pressed, keys) = unbounded_channel();
+    std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
+        io::stdin().keys().map_while(Result::ok).try_for_each(|key| pressed.send(key))
+    })?;
+    Ok(keys)
+}
+
+/// Appends the message of `second` to `first`, if both are errors of the library.
+fn join_errors(first: Error, second: Error) -> Error {
+    match (first, second) {
+        (Error::Library(first), Error::Library(second)) => {
+            let causes = format!("{}; {second}", first.cause());
+            outrigger_node::Error::new(first.kind(), causes).into()
+        }
+        (first, _) => first,
     }
 }
