@@ -86,7 +86,7 @@ pub mod internals {
     pub use crate::source::{Source, View};
     pub use crate::timeline::Position;
     pub use crate::uploader::Uploader;
-    pub use crate::verification::verify;
+    pub use crate::verification::{Verification, verify};
 
     #[cfg(feature = "testing")]
     pub mod formats {

@@ -68,7 +68,6 @@ const fn is_false(flag: &bool) -> bool {
 pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
     let directory = log_directory(dir)?;
     let mut disk = open(&directory)?;
-    let mut lines = Lines::new();
     let from = match options.from {
         Some(from) => from,
         None => Wal::read_only(&directory)
@@ -76,50 +75,39 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
             .map_err(|error| Error::log(&directory, error))?,
     };
 
-    let mut walk = scan_blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
-    let limit = options.limit.unwrap_or(u64::MAX);
-    let mut printed = 0;
-    let mut failed = None;
-
-    while printed < limit {
-        let Some(block) = walk.next() else { break };
-        match block.and_then(|block| line(&block, options.data, &directory)) {
+    let mut blocks = scan_blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
+    let mut lines = Lines::new();
+    for _ in 0..options.limit.unwrap_or(u64::MAX) {
+        let Some(block) = blocks.next() else { break };
+        match block.and_then(|block| block_line(&block, options.data, &directory)) {
             Ok(block) if options.json => lines.json(&block)?,
             Ok(block) => print_text(&mut lines, &block)?,
             Err(error) => {
-                failed = Some(Error::log(&directory, error));
-                break;
+                lines.finish()?;
+                return Err(Error::log(&directory, error));
             }
         }
-        printed += 1;
     }
-
     lines.finish()?;
-    if let Some(error) = failed {
-        return Err(error);
-    }
 
     if !options.json
-        && let Some((lsn, reason)) = walk.end_cause()
+        && let Some((lsn, reason)) = blocks.end_cause()
     {
         print_error(format_args!("the log ends at {lsn} ({}): {reason}", lsn.0));
     }
     Ok(Verdict::Good)
 }
 
-fn line(block: &Block, data: bool, directory: &Path) -> Result<BlockLine, outrigger_wal::Error> {
-    // The chain has verified the block's bytes, so a block that cannot be decoded was written that
-    // way.
-    let unreadable = |cause: String| outrigger_wal::Error::Foreign {
-        name: format!("{}: the block at LSN {}", directory.display(), block.lsn()),
-        cause,
-    };
-    let records = block
-        .records()
-        .map_err(|error| unreadable(error.to_string()))?
-        .map(|record| record.map(|record| record_line(&record, data)))
-        .collect::<Result<_, _>>()
-        .map_err(|error| unreadable(error.to_string()))?;
+fn block_line(
+    block: &Block,
+    with_data: bool,
+    directory: &Path,
+) -> Result<BlockLine, outrigger_wal::Error> {
+    let mut records = Vec::new();
+    for record in block.records().map_err(|cause| undecodable(block, directory, cause))? {
+        let record = record.map_err(|cause| undecodable(block, directory, cause))?;
+        records.push(record_line(&record, with_data));
+    }
 
     Ok(BlockLine {
         lsn: block.lsn().0,
@@ -132,7 +120,16 @@ fn line(block: &Block, data: bool, directory: &Path) -> Result<BlockLine, outrig
     })
 }
 
-pub(super) fn record_line(record: &Record, data: bool) -> RecordLine {
+/// The scan has verified the bytes of the block. If it cannot be decoded, it was written that way,
+/// so it is reported as foreign and not as corrupt.
+fn undecodable(block: &Block, directory: &Path, cause: impl ToString) -> outrigger_wal::Error {
+    outrigger_wal::Error::Foreign {
+        name: format!("{}: the block at LSN {}", directory.display(), block.lsn()),
+        cause: cause.to_string(),
+    }
+}
+
+pub(super) fn record_line(record: &Record, with_data: bool) -> RecordLine {
     RecordLine {
         lsn: record.lsn.0,
         end: record.end.0,
@@ -140,7 +137,7 @@ pub(super) fn record_line(record: &Record, data: bool) -> RecordLine {
         crc32: crc32fast::hash(&record.body),
         void: record.flag == RecordFlag::Void,
         batch_continues: record.flag == RecordFlag::BatchContinues,
-        data: data.then(|| BASE64_STANDARD.encode(&record.body)),
+        data: with_data.then(|| BASE64_STANDARD.encode(&record.body)),
     }
 }
 

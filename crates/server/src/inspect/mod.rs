@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use outrigger_replica::internals::DataPart;
 use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
 
-use crate::Error;
+use crate::{Error, Verdict};
 
 pub(crate) use dump::{DumpOptions, dump};
 pub(crate) use salvage::salvage;
@@ -35,13 +35,24 @@ pub(crate) fn log_directory(dir: &Path) -> Result<PathBuf, Error> {
     Ok(if below.is_dir() { below } else { dir.to_owned() })
 }
 
-/// Returns the log or the store of a data directory, or of a `set-aside` directory in one, whose
-/// parts have stayed on their volumes.
+/// Returns the log or the store of a data directory.
+///
+/// `dir` may also be a `set-aside` directory in one. If a part has a volume of its own, it was set
+/// aside on that volume, and is looked for there.
 fn part_dir<'a>(dir: &'a Path, part: fn(&'a Path) -> DataPart<'a>) -> PathBuf {
     let path = part(dir).path();
     match dir.parent().zip(dir.file_name()) {
         Some((data_dir, name)) if !path.exists() => part(data_dir).path_in(name),
         _ => path,
+    }
+}
+
+/// Returns the verdict of a check whose report has been `printed`. If nobody reads the report, the
+/// exit code must still tell the result.
+fn verdict_after(printed: Result<(), Error>, verdict: Verdict) -> Result<Verdict, Error> {
+    match printed {
+        Ok(()) | Err(Error::OutputClosed) => Ok(verdict),
+        Err(error) => Err(error),
     }
 }
 

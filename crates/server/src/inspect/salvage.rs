@@ -1,7 +1,10 @@
 //! `wal salvage`: shows what is still readable of a corrupt log, and exports its records.
 //!
 //! Nothing is written into the log's directory or its data directory, and no existing file is
-//! overwritten. The exit code is 1 if records are missing or do not belong together.
+//! overwritten.
+//!
+//! The report divides the log into *runs* of readable blocks and the *gaps* between them.
+//! The exit code is 1 if records are missing or do not belong together.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -14,7 +17,7 @@ use outrigger_wal::{Block, Continuity, Gap, Lsn, Part, RecordFlag, Run, SalvageR
 use serde::Serialize;
 
 use super::dump::record_line;
-use super::{log_directory, open};
+use super::{log_directory, open, verdict_after};
 use crate::output::{Lines, print_json};
 use crate::{Error, Verdict};
 
@@ -77,48 +80,34 @@ struct RunLine {
 pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verdict, Error> {
     let directory = log_directory(dir)?;
     let mut disk = open(&directory)?;
-    let mut records = out.map(|out| RecordFile::create(out, dir)).transpose()?;
+    let mut export = out.map(|out| RecordFile::create(out, dir)).transpose()?;
 
-    let mut failed = None;
-    let mut export = |run: &Run, block: &Block| {
-        if let Some(records) = &mut records
-            && let Err(error) = records.add(run, block)
-        {
-            failed = Some(error);
-            return ControlFlow::Break(());
-        }
-        ControlFlow::Continue(())
-    };
-    let found = read(&mut disk, &mut export).map_err(|error| Error::log(&directory, error))?;
-
-    match (records, failed) {
-        (Some(records), Some(error)) => return Err(records.failed(error)),
-        (Some(records), None) => records.finish()?,
-        _ => {}
+    let found = read(&mut disk, &mut |run: &Run, block: &Block| match &mut export {
+        Some(export) => export.add(run, block),
+        None => ControlFlow::Continue(()),
+    })
+    .map_err(|error| Error::log(&directory, error))?;
+    if let Some(export) = export {
+        export.finish()?;
     }
 
     let verdict = Verdict::good_if(found.is_complete());
     let printed = if json { print_json(&as_json(found)) } else { print_text(&directory, &found) };
-    match printed {
-        // The exit code suffices if nobody reads the output.
-        Err(Error::OutputClosed) | Ok(()) => Ok(verdict),
-        Err(error) => Err(error),
-    }
+    verdict_after(printed, verdict)
 }
 
 /// The file to which records are exported.
 struct RecordFile {
     path: PathBuf,
     file: BufWriter<File>,
+    /// The write that has failed, and has ended the salvage.
+    error: Option<io::Error>,
 }
 
 impl RecordFile {
     /// Creates the file, which must not lie in `dir`.
     fn create(path: &Path, dir: &Path) -> Result<Self, Error> {
-        let failed = |cause| Error::file("cannot be written", path, cause);
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let parent = parent.unwrap_or(Path::new(".")).canonicalize().map_err(failed)?;
-        if parent.starts_with(dir.canonicalize().map_err(failed)?) {
+        if lies_in(path, dir).map_err(|cause| Error::file("cannot be written", path, cause))? {
             return Err(Error::path(
                 path,
                 "lies in the directory that is being salvaged, where nothing is written",
@@ -131,11 +120,23 @@ impl RecordFile {
             .create_new(true)
             .mode(0o600)
             .open(path)
-            .map_err(failed)?;
-        Ok(Self { path: path.to_owned(), file: BufWriter::with_capacity(256 << 10, file) })
+            .map_err(|cause| Error::file("cannot be written", path, cause))?;
+        let file = BufWriter::with_capacity(256 << 10, file);
+        Ok(Self { path: path.to_owned(), file, error: None })
     }
 
-    fn add(&mut self, run: &Run, block: &Block) -> io::Result<()> {
+    /// Appends the records of a block. After an error, which `finish` returns, the salvage stops.
+    fn add(&mut self, run: &Run, block: &Block) -> ControlFlow<()> {
+        match self.write_block(run, block) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(error) => {
+                self.error = Some(error);
+                ControlFlow::Break(())
+            }
+        }
+    }
+
+    fn write_block(&mut self, run: &Run, block: &Block) -> io::Result<()> {
         if run.blocks == 0 {
             self.line(&RunLine { run: run.from.0, history: history(&run.continuity) })?;
         }
@@ -157,15 +158,18 @@ impl RecordFile {
     }
 
     fn finish(mut self) -> Result<(), Error> {
-        match self.file.flush().and_then(|()| self.file.get_ref().sync_all()) {
-            Ok(()) => Ok(()),
-            Err(error) => Err(self.failed(error)),
-        }
+        let written = match self.error {
+            Some(error) => Err(error),
+            None => self.file.flush().and_then(|()| self.file.get_ref().sync_all()),
+        };
+        written.map_err(|cause| Error::file("is incomplete", &self.path, cause))
     }
+}
 
-    fn failed(&self, cause: io::Error) -> Error {
-        Error::file("is incomplete", &self.path, cause)
-    }
+/// Returns whether a file that does not exist yet would lie in `dir`, after links are resolved.
+fn lies_in(file: &Path, dir: &Path) -> io::Result<bool> {
+    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    Ok(parent.unwrap_or(Path::new(".")).canonicalize()?.starts_with(dir.canonicalize()?))
 }
 
 fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
@@ -187,26 +191,7 @@ fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
     }
 
     for part in &found.parts {
-        match part {
-            Part::Run(Run { from, to, epochs, records, continuity, .. }) => {
-                let epochs: Vec<String> = epochs.iter().map(u64::to_string).collect();
-                let tie = match continuity {
-                    Continuity::Proven => String::new(),
-                    Continuity::Unproven => {
-                        "; nothing proves that it continues the log before the gap".to_owned()
-                    }
-                    Continuity::Diverged(cause) => format!("; NOT CONNECTED: {cause}"),
-                };
-
-                lines.text(format_args!(
-                    "  {from} to {to}: {records} records, epochs {}{tie}",
-                    epochs.join(", ")
-                ))?;
-            }
-            Part::Gap(Gap { from, to, cause }) => {
-                lines.text(format_args!("  {from} to {to}: A GAP: {cause}"))?;
-            }
-        }
+        lines.text(format_args!("  {}", describe(part)))?;
     }
 
     if let Some((from, cause)) = &found.tail {
@@ -217,6 +202,23 @@ fn print_text(directory: &Path, found: &SalvageReport) -> Result<(), Error> {
     lines.finish()
 }
 
+fn describe(part: &Part) -> String {
+    match part {
+        Part::Run(Run { from, to, epochs, records, continuity, .. }) => {
+            let epochs: Vec<String> = epochs.iter().map(u64::to_string).collect();
+            let doubt = match continuity {
+                Continuity::Proven => String::new(),
+                Continuity::Unproven => {
+                    "; nothing proves that it continues the log before the gap".to_owned()
+                }
+                Continuity::Diverged(cause) => format!("; NOT CONNECTED: {cause}"),
+            };
+            format!("{from} to {to}: {records} records, epochs {}{doubt}", epochs.join(", "))
+        }
+        Part::Gap(Gap { from, to, cause }) => format!("{from} to {to}: A GAP: {cause}"),
+    }
+}
+
 fn as_json(found: SalvageReport) -> ReportJson {
     ReportJson {
         whole: found.is_complete(),
@@ -224,29 +226,27 @@ fn as_json(found: SalvageReport) -> ReportJson {
         shard: found.shard.map(|shard| shard.0),
         start: found.start.0,
         records: found.runs().map(|run| run.records).sum(),
-        parts: found
-            .parts
-            .into_iter()
-            .map(|part| match part {
-                Part::Run(run) => PartJson::Run {
-                    from: run.from.0,
-                    to: run.to.0,
-                    epochs: run.epochs,
-                    blocks: run.blocks,
-                    records: run.records,
-                    history: history(&run.continuity),
-                },
-                Part::Gap(Gap { from, to, cause }) => {
-                    PartJson::Gap { from: from.0, to: to.0, cause }
-                }
-            })
-            .collect(),
+        parts: found.parts.into_iter().map(part_json).collect(),
         tail: found.tail.map(|(from, cause)| TailJson { from: from.0, cause }),
     }
 }
 
-fn history(history: &Continuity) -> HistoryJson {
-    match history {
+fn part_json(part: Part) -> PartJson {
+    match part {
+        Part::Run(run) => PartJson::Run {
+            from: run.from.0,
+            to: run.to.0,
+            epochs: run.epochs,
+            blocks: run.blocks,
+            records: run.records,
+            history: history(&run.continuity),
+        },
+        Part::Gap(Gap { from, to, cause }) => PartJson::Gap { from: from.0, to: to.0, cause },
+    }
+}
+
+fn history(continuity: &Continuity) -> HistoryJson {
+    match continuity {
         Continuity::Proven => HistoryJson { history: "proven", cause: None },
         Continuity::Unproven => HistoryJson { history: "unproven", cause: None },
         Continuity::Diverged(cause) => HistoryJson { history: "other", cause: Some(cause.clone()) },

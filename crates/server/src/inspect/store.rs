@@ -11,7 +11,7 @@ use outrigger_kv::internals::{LsmOptions, LsmStore, Rows, row_to_json, to_export
 use outrigger_replica::StateStore;
 use outrigger_replica::internals::{DataPart, Replay};
 use outrigger_wal::Lsn;
-use outrigger_wal::internals::disk::{DirLock, is_volume_entry};
+use outrigger_wal::internals::disk::{DirLock, PlainDisk, is_volume_entry};
 use outrigger_wal::internals::{VerifyOptions, scan_blocks, verify};
 
 use crate::output::{Lines, print_error};
@@ -34,29 +34,17 @@ pub(crate) struct StoreDumpOptions {
 /// There is no store, it is in use, or it cannot be copied or read.
 pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Error> {
     let original = super::part_dir(dir, DataPart::store);
-    if !original.is_dir() {
-        return Err(Error::path(
-            dir,
-            "is not a data directory: it has no store/",
-            "give the data directory of an instance",
-        ));
-    }
-
-    // An empty directory may be a store that was lost, whose rows are still in the log.
-    let has_tree = LsmStore::exists(&original);
-    let mut entries = fs::read_dir(&original).into_iter().flatten().flatten();
-    if !has_tree && entries.any(|entry| !is_volume_entry(&entry.file_name())) {
-        return Err(Error::path(&original, "holds no key-value store", OTHER_PROGRAM));
-    }
+    let has_tree = check_store(dir, &original)?;
 
     let _lock = lock_for_reading(dir)?;
     let copy = scratch_dir()?;
     copy_directory(&original, copy.path())?;
-    let failed = |error| Error::at(&original, error);
-    let store = LsmStore::open(copy.path(), LsmOptions::default()).map_err(failed)?;
+    let store = LsmStore::open(copy.path(), LsmOptions::default())
+        .map_err(|error| Error::at(&original, error))?;
 
     let replayed = replay(&super::part_dir(dir, DataPart::log), &store, options);
     if let Err(error) = &replayed {
+        // With neither a tree nor a row, nothing shows that this was a key-value store at all.
         if !has_tree && store.rows().next().is_none() {
             return Err(Error::path(dir, format!("has no readable rows: {error}"), OTHER_PROGRAM));
         }
@@ -65,19 +53,7 @@ pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Err
         print_error(format_args!("warning: changes after LSN {at} may be missing: {error}"));
     }
 
-    let mut lines = Lines::new();
-    let mut moving_rows = 0_u64;
-    for row in store.rows() {
-        let (key, value) = row.map_err(failed)?;
-        moving_rows += u64::from(store.bucket_ownership().may_read(&key).is_none());
-        if options.json {
-            lines.json(&row_to_json(&key, &value))?;
-        } else {
-            lines.text(format_args!("{}", to_export_line(&key, &value)))?;
-        }
-    }
-    lines.finish()?;
-
+    let moving_rows = print_rows(&store, &original, options)?;
     if moving_rows > 0 {
         print_error(format_args!(
             "warning: an expansion was moving {moving_rows} of these rows, so another content may \
@@ -91,43 +67,106 @@ pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Err
     Ok(Verdict::good_if(replayed.is_ok()))
 }
 
-/// Applies the log after the store's checkpoint, and reports how much of it is committed.
-fn replay(log: &Path, store: &LsmStore, options: StoreDumpOptions) -> Result<(), Error> {
-    let failed = |error| Error::log(log, error);
-    let mut disk = super::open(log)?;
+/// Checks that `store_dir` is that of a key-value store, and returns whether its LSM tree exists.
+fn check_store(data_dir: &Path, store_dir: &Path) -> Result<bool, Error> {
+    if !store_dir.is_dir() {
+        return Err(Error::path(
+            data_dir,
+            "is not a data directory: it has no store/",
+            "give the data directory of an instance",
+        ));
+    }
+    if LsmStore::exists(store_dir) {
+        return Ok(true);
+    }
 
-    // A store holds only committed records, and each block has the commit LSN at its sealing.
-    let checkpoint = store.applied();
-    let mut commit = checkpoint;
-    let mut records_end = checkpoint;
-    // The second pass meets the same error, after it has applied what comes before.
-    for block in scan_blocks(&mut disk, checkpoint).map_err(failed)?.map_while(Result::ok) {
-        commit = commit.max(block.commit());
-        if block.header().record_count > 0 {
-            records_end = block.end();
+    // An empty directory may be a store that was lost, whose rows are still in the log.
+    let mut entries = fs::read_dir(store_dir).into_iter().flatten().flatten();
+    if entries.any(|entry| !is_volume_entry(&entry.file_name())) {
+        return Err(Error::path(store_dir, "holds no key-value store", OTHER_PROGRAM));
+    }
+    Ok(false)
+}
+
+/// Prints all rows, and returns how many of them an expansion was moving. Errors name `original`,
+/// because the copy means nothing to the user.
+fn print_rows(store: &LsmStore, original: &Path, options: StoreDumpOptions) -> Result<u64, Error> {
+    let mut lines = Lines::new();
+    let mut moving_rows = 0;
+    for row in store.rows() {
+        let (key, value) = row.map_err(|error| Error::at(original, error))?;
+        moving_rows += u64::from(store.bucket_ownership().may_read(&key).is_none());
+
+        if options.json {
+            lines.json(&row_to_json(&key, &value))?;
+        } else {
+            lines.text(format_args!("{}", to_export_line(&key, &value)))?;
         }
     }
-    report_commit(commit, records_end, options);
+
+    lines.finish()?;
+    Ok(moving_rows)
+}
+
+/// Applies the log after the store's checkpoint, and reports how much of it is committed.
+fn replay(log: &Path, store: &LsmStore, options: StoreDumpOptions) -> Result<(), Error> {
+    let mut disk = super::open(log)?;
+    let checkpoint = store.applied();
+    let extent = Extent::read(&mut disk, checkpoint).map_err(|error| Error::log(log, error))?;
+    report_commit(extent, options);
 
     let mut replay = Replay::new();
-    for block in scan_blocks(&mut disk, checkpoint).map_err(failed)? {
-        let block = block.map_err(failed)?;
-        if options.committed && block.end() > commit {
+    for block in scan_blocks(&mut disk, checkpoint).map_err(|error| Error::log(log, error))? {
+        let block = block.map_err(|error| Error::log(log, error))?;
+        if options.committed && block.end() > extent.commit {
             break;
         }
         replay.apply(store, &[block]).map_err(|error| Error::at(log, error))?;
     }
 
-    // After a crash, a scan takes a corrupt block for the end of the log.
-    let report = verify(&mut disk, &VerifyOptions::default()).map_err(failed)?;
-    let damage = report.findings.first().map(|it| format!("at LSN {}: {}", it.lsn, it.cause));
+    check_log(log, &mut disk)
+}
+
+/// How far a log goes.
+#[derive(Clone, Copy)]
+struct Extent {
+    /// The LSN up to which it is known to be committed.
+    commit: Lsn,
+    /// The end of its last block with records.
+    records_end: Lsn,
+}
+
+impl Extent {
+    fn read(disk: &mut PlainDisk, checkpoint: Lsn) -> Result<Self, outrigger_wal::Error> {
+        // A store holds only committed records, and each block has the commit LSN at its sealing.
+        let mut extent = Self { commit: checkpoint, records_end: checkpoint };
+
+        // An unreadable block only ends this pass. The replay meets it again and reports it, after
+        // it has applied what comes before.
+        for block in scan_blocks(disk, checkpoint)?.map_while(Result::ok) {
+            extent.commit = extent.commit.max(block.commit());
+            if block.header().record_count > 0 {
+                extent.records_end = block.end();
+            }
+        }
+        Ok(extent)
+    }
+}
+
+/// Fails if the log is corrupt. A replay alone would not show that: after a crash, a scan takes a
+/// corrupt block for the end of the log.
+fn check_log(log: &Path, disk: &mut PlainDisk) -> Result<(), Error> {
+    let report = verify(disk, &VerifyOptions::default()).map_err(|error| Error::log(log, error))?;
+    let damage =
+        report.findings.first().map(|finding| format!("at LSN {}: {}", finding.lsn, finding.cause));
     match damage.or_else(|| report.tail?.suspicion) {
         Some(cause) => Err(Error::path(log, cause, "`outrigger wal salvage` reads past damage")),
         None => Ok(()),
     }
 }
 
-fn report_commit(commit: Lsn, records_end: Lsn, options: StoreDumpOptions) {
+fn report_commit(extent: Extent, options: StoreDumpOptions) {
+    let Extent { commit, records_end } = extent;
     if records_end <= commit {
         return print_error(format_args!("all records up to LSN {commit} are committed"));
     }

@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use outrigger_wal::internals::VerifyOptions;
-use outrigger_wal::{Finding, Lsn, TornTail, VerifyReport};
+use outrigger_wal::{Finding, TornTail, VerifyReport};
 use serde::Serialize;
 
-use super::{log_directory, open};
+use super::{log_directory, open, verdict_after};
 use crate::output::{Lines, print_json};
 use crate::{Error, Verdict};
 
@@ -63,14 +63,10 @@ pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
     let mut disk = open(&directory)?;
     let report = outrigger_wal::internals::verify(&mut disk, &VerifyOptions::default())
         .map_err(|error| Error::log(&directory, error))?;
+
     let verdict = Verdict::good_if(report.is_sound());
     let printed = if json { print_json(&as_json(report)) } else { print_text(&directory, &report) };
-
-    match printed {
-        // The exit code suffices if nobody reads the output.
-        Err(Error::OutputClosed) | Ok(()) => Ok(verdict),
-        Err(error) => Err(error),
-    }
+    verdict_after(printed, verdict)
 }
 
 fn print_text(directory: &Path, report: &VerifyReport) -> Result<(), Error> {
@@ -107,13 +103,12 @@ fn print_text(directory: &Path, report: &VerifyReport) -> Result<(), Error> {
 }
 
 fn as_json(report: VerifyReport) -> ReportJson {
-    let plain = |lsn: Lsn| lsn.0;
     ReportJson {
         sound: report.is_sound(),
         log: report.log.map(|log| log.to_string()),
         shard: report.shard.map(|shard| shard.0),
-        start: plain(report.start),
-        end: plain(report.end),
+        start: report.start.0,
+        end: report.end.0,
         hash: report.hash.to_string(),
         clean: report.clean,
         segments: report.segments.len(),
@@ -127,13 +122,13 @@ fn as_json(report: VerifyReport) -> ReportJson {
             .map(|entry| EpochJson {
                 epoch: entry.epoch.number,
                 nonce: format!("{:032x}", entry.epoch.nonce),
-                start: plain(entry.start),
+                start: entry.start.0,
                 instance: entry.instance.to_string(),
             })
             .collect(),
         tail: report.tail.map(|tail| TailJson {
-            from: plain(tail.from),
-            to: plain(tail.to),
+            from: tail.from.0,
+            to: tail.to.0,
             cause: tail.cause,
             suspicion: tail.suspicion,
         }),
@@ -142,7 +137,7 @@ fn as_json(report: VerifyReport) -> ReportJson {
             .into_iter()
             .map(|finding| FindingJson {
                 segment: finding.file.to_string(),
-                lsn: plain(finding.lsn),
+                lsn: finding.lsn.0,
                 cause: finding.cause,
             })
             .collect(),

@@ -1,10 +1,11 @@
-//! `outrigger backup list`, `verify` and `snapshot`.
+//! `outrigger backup list`, `verify` and `snapshot`: what an archive holds, whether that is
+//! intact, and how to make later moments restorable again if it is not.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
-use outrigger_archive::internals::{Inventory, RestorePoint, ShardSummary};
+use outrigger_archive::internals::{Archive, Inventory, RestorePoint, ShardSummary, Verification};
 use outrigger_archive::{ArchiveError, Target};
 use outrigger_cluster::internals::admin::ArchiveChange;
 use outrigger_node::internals::build_runtime;
@@ -38,6 +39,7 @@ pub(super) fn list(source: &Source) -> Result<(), Error> {
     page.print(source.client.json)
 }
 
+/// Adds what can be restored: the moments, the restore points, and the state of each shard.
 fn describe(page: &mut Page, inventory: &Inventory) {
     if let Some(warning) = inventory.warning {
         print_error(format_args!("warning: {warning}"));
@@ -49,37 +51,14 @@ fn describe(page: &mut Page, inventory: &Inventory) {
         .map(|span| Row::new([span.start().to_string().into(), span.end().to_string().into()]))
         .collect();
 
-    let point = |RestorePoint { name, cut, .. }: &RestorePoint| {
-        let is_sound = inventory.plan(&Target::Name(name.clone())).is_ok();
-        let lsns: Vec<_> =
-            cut.positions.values().map(|position| Lsn(position.lsn).to_string()).collect();
-        Row::new([
-            name.as_str().into(),
-            cut.began.to_string().into(),
-            is_sound.into(),
-            lsns.join(" ").into(),
-        ])
-        .bad_if(!is_sound)
-    };
-
-    let shard = |summary: ShardSummary| {
-        Row::new([
-            Cell::Signed(summary.shard.into()),
-            summary.restorable_until.map_or(Cell::Missing("none"), |time| time.to_string().into()),
-            Cell::Lsn(Lsn(summary.end.lsn)),
-            summary.log_bytes.into(),
-            (summary.snapshots.len() as u64).into(),
-            summary.snapshots.last().map_or(0, |(_, bytes)| *bytes).into(),
-        ])
-    };
-
     if moments.is_empty() {
         page.line("No moment can be restored for all contents");
     }
 
+    let points = inventory.points().iter().map(|point| point_row(inventory, point));
     page.rows("restorable", "Restorable moments", MOMENTS, moments);
-    page.rows("points", "Restore points", POINTS, inventory.points().iter().map(point).collect());
-    page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard).collect());
+    page.rows("points", "Restore points", POINTS, points.collect());
+    page.rows("contents", "Contents", SHARDS, inventory.shards().map(shard_row).collect());
 
     for name in inventory.unfinished_points() {
         page.line(format!(
@@ -93,6 +72,33 @@ fn describe(page: &mut Page, inventory: &Inventory) {
     }
 }
 
+fn point_row(inventory: &Inventory, point: &RestorePoint) -> Row {
+    let RestorePoint { name, cut, .. } = point;
+    let is_restorable = inventory.plan(&Target::Name(name.clone())).is_ok();
+    let lsns: Vec<_> =
+        cut.positions.values().map(|position| Lsn(position.lsn).to_string()).collect();
+
+    Row::new([
+        name.as_str().into(),
+        cut.began.to_string().into(),
+        is_restorable.into(),
+        lsns.join(" ").into(),
+    ])
+    .bad_if(!is_restorable)
+}
+
+fn shard_row(summary: ShardSummary) -> Row {
+    let state_bytes = summary.snapshots.last().map_or(0, |(_, bytes)| *bytes);
+    Row::new([
+        Cell::Signed(summary.shard.into()),
+        Cell::or_missing(summary.restorable_until.map(|time| time.to_string()), "none"),
+        Lsn(summary.end.lsn).into(),
+        summary.log_bytes.into(),
+        summary.snapshots.len().into(),
+        state_bytes.into(),
+    ])
+}
+
 fn missing_manifest(shard: i32) -> String {
     format!(
         "content {shard} has no manifest. Unless it is new, start another archive with `outrigger \
@@ -100,89 +106,123 @@ fn missing_manifest(shard: i32) -> String {
     )
 }
 
+/// How much a verification has read.
+#[derive(Default)]
+struct Counts {
+    objects: u64,
+    bytes: u64,
+    restores: u64,
+}
+
+/// Reads every object of the archive, and with `is_deep` also restores every snapshot.
 pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     let archive = source.open()?;
     if is_deep && !Inventory::read(&archive)?.is_key_value() {
         return Err(super::not_key_value());
     }
 
-    // ORDER: the archive that is read is no older than what is expected of it.
-    let expected = match source.from {
-        Some(_) => BTreeSet::new(),
-        None => build_runtime()?.block_on(settings::report(&source.client))?.layout_shards,
-    };
+    // ORDER: the cluster is asked first, so that the archive is no older than what is expected of
+    // it.
+    let expected = expected_shards(source)?;
+    let (mut verification, counts) = read_all(&archive, is_deep)?;
 
-    let bar = ProgressBar::new_spinner();
-    let mut objects = 0_u64;
-    let mut bytes = 0_u64;
-    let mut found = outrigger_archive::internals::verify(&archive, &mut |more| {
-        objects += 1;
-        bytes = bytes.saturating_add(more);
-        bar.set_message(format!("{} are verified", HumanBytes(bytes)));
-    })?;
-
-    bar.set_message("restoring the snapshots");
-    let restores = if is_deep {
-        found.replay_all(scratch_dir()?.path(), &outrigger_kv::internals::open_store)?
-    } else {
-        0
-    };
-    bar.finish_and_clear();
-
-    let lost: Vec<_> = found.lost().take(MAX_SUSPECTS).collect();
-    let archived: BTreeSet<_> = found.sound.shards().map(|summary| summary.shard).collect();
-    let expected: BTreeSet<_> = expected.iter().map(|shard| shard.0).collect();
-    let mut missing = &expected - &archived;
-    missing.extend(found.sound.unlisted_shards());
-    let is_repairable = missing.is_empty() && found.sound.missing_shards().next().is_none();
-    found.findings.extend(missing.iter().map(|shard| ArchiveError::Corrupt {
+    let lost: Vec<_> = verification.lost().take(MAX_SUSPECTS).collect();
+    let missing = unarchived_shards(&verification.sound, &expected);
+    verification.findings.extend(missing.iter().map(|shard| ArchiveError::Corrupt {
         object: format!("content {shard}"),
         cause: "is in the cluster, and not in the archive".to_owned(),
     }));
 
-    let row = |finding: &ArchiveError| match finding {
-        ArchiveError::Corrupt { object, cause } => {
-            Row::new([object.as_str().into(), cause.as_str().into()]).bad_if(true)
-        }
-        other => Row::new([Cell::Missing("-"), other.to_string().into()]).bad_if(true),
-    };
-
-    let mut page = Page::default();
-    let counts = vec![
-        Fact::new("Objects", "objects", objects),
-        Fact::new("Bytes", "bytes", bytes),
-        Fact::new("Restores", "restores", restores),
-        Fact::new("Findings", "findings", found.findings.len() as u64),
-    ];
-    page.facts("verified", "Verified", counts);
-
-    if source.client.json || !found.findings.is_empty() {
-        page.rows(
-            "findings",
-            "Corrupt or missing",
-            FINDINGS,
-            found.findings.iter().map(row).collect(),
-        );
+    let Verification { findings, sound, .. } = &verification;
+    let mut page = counts.page(findings.len());
+    if source.client.json || !findings.is_empty() {
+        let rows = findings.iter().map(finding_row).collect();
+        page.rows("findings", "Corrupt or missing", FINDINGS, rows);
     }
+    describe(&mut page, sound);
 
-    describe(&mut page, &found.sound);
-    if !found.findings.is_empty() && is_repairable {
-        page.line(
-            "If the cluster runs, `outrigger backup snapshot` makes later moments restorable \
-             again.",
-        );
-        page.line("With --accept-losses, `outrigger state` then stops reporting these findings.");
-        page.line("`outrigger restore --nearest` uses only the sound objects.");
+    // A new snapshot makes up for lost objects, but not for a shard that the archive lacks.
+    let is_repairable = missing.is_empty() && sound.missing_shards().next().is_none();
+    if !findings.is_empty() && is_repairable {
+        add_repair_advice(&mut page);
     }
-
     page.print(source.client.json)?;
-    if source.from.is_none() && !(lost.is_empty() && missing.is_empty()) {
-        // `state` must not stay green, so the coordinator checks the archive at once.
+
+    // `state` must not stay green, so the coordinator checks the archive at once.
+    let has_losses = !lost.is_empty() || !missing.is_empty();
+    if source.from.is_none() && has_losses {
         source.change(ArchiveChange::Suspect(lost))?;
     }
-    Ok(Verdict::good_if(found.findings.is_empty() && !found.sound.restorable().is_empty()))
+    Ok(Verdict::good_if(findings.is_empty() && !sound.restorable().is_empty()))
 }
 
+/// Returns the shards that the cluster has; none for an archive that was given by its URL.
+fn expected_shards(source: &Source) -> Result<BTreeSet<i32>, Error> {
+    if source.from.is_some() {
+        return Ok(BTreeSet::new());
+    }
+
+    let report = build_runtime()?.block_on(settings::report(&source.client))?;
+    Ok(report.layout_shards.iter().map(|shard| shard.0).collect())
+}
+
+fn read_all(archive: &Archive, is_deep: bool) -> Result<(Verification, Counts), Error> {
+    let bar = ProgressBar::new_spinner();
+    let mut counts = Counts::default();
+    let mut verification = outrigger_archive::internals::verify(archive, &mut |bytes| {
+        counts.objects += 1;
+        counts.bytes = counts.bytes.saturating_add(bytes);
+        bar.set_message(format!("{} are verified", HumanBytes(counts.bytes)));
+    })?;
+
+    if is_deep {
+        bar.set_message("restoring the snapshots");
+        let scratch = scratch_dir()?;
+        counts.restores =
+            verification.replay_all(scratch.path(), &outrigger_kv::internals::open_store)?;
+    }
+
+    bar.finish_and_clear();
+    Ok((verification, counts))
+}
+
+fn unarchived_shards(inventory: &Inventory, expected: &BTreeSet<i32>) -> BTreeSet<i32> {
+    let archived: BTreeSet<_> = inventory.shards().map(|summary| summary.shard).collect();
+    expected.difference(&archived).copied().chain(inventory.unlisted_shards()).collect()
+}
+
+impl Counts {
+    fn page(&self, findings: usize) -> Page {
+        let facts = vec![
+            Fact::new("Objects", "objects", self.objects),
+            Fact::new("Bytes", "bytes", self.bytes),
+            Fact::new("Restores", "restores", self.restores),
+            Fact::new("Findings", "findings", findings),
+        ];
+
+        let mut page = Page::default();
+        page.facts("verified", "Verified", facts);
+        page
+    }
+}
+
+fn finding_row(finding: &ArchiveError) -> Row {
+    let cells = match finding {
+        ArchiveError::Corrupt { object, cause } => [object.as_str().into(), cause.as_str().into()],
+        other => [Cell::DASH, other.to_string().into()],
+    };
+    Row::new(cells).bad_if(true)
+}
+
+fn add_repair_advice(page: &mut Page) {
+    page.line(
+        "If the cluster runs, `outrigger backup snapshot` makes later moments restorable again.",
+    );
+    page.line("With --accept-losses, `outrigger state` then stops reporting these findings.");
+    page.line("`outrigger restore --nearest` uses only the sound objects.");
+}
+
+/// Asks every shard for a snapshot, and waits until the archive has them all.
 pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Error> {
     let archive = source.open()?;
     let began = Instant::now();
@@ -201,6 +241,7 @@ pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Erro
         std::thread::sleep(POLL_INTERVAL);
     }
 
+    // ORDER: losses are accepted only once the new snapshots have made up for them.
     if accepts_losses {
         source.change(ArchiveChange::AcceptLosses)?;
     }

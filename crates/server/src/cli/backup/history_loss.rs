@@ -1,12 +1,19 @@
 //! The plans of the commands that give up history of an archive: what will no longer be restorable.
 
-use outrigger_archive::Time;
 use outrigger_archive::internals::{Archive, ArchiveOptions, Inventory, detached};
+use outrigger_archive::{ArchiveError, Time};
 use outrigger_cluster::internals::ArchiveSettings;
 
 use crate::cli::admin_client::AdminClient;
 use crate::cli::page::Page;
 
+/// What an archive can restore, before and after a retention is applied to it.
+struct Preview {
+    now: String,
+    afterwards: String,
+}
+
+/// Returns whether the new retention keeps less than the old one in any respect.
 pub(super) fn is_shorter(new: &ArchiveOptions, old: &ArchiveOptions) -> bool {
     new.keep < old.keep || new.keep_snapshots < old.keep_snapshots
 }
@@ -23,6 +30,7 @@ pub(super) async fn of_change(
     let new = &after.options;
     let is_shorter = is_shorter(new, old);
     let old_url = before.location.as_ref().map(|location| &location.url);
+
     let mut plan = Page::default();
     let Some(location) = &after.location else {
         plan.line(format!(
@@ -32,29 +40,23 @@ pub(super) async fn of_change(
         return Some(plan);
     };
 
-    if !is_shorter && old_url == Some(&location.url) {
+    // Another archive may be one that the cluster returns to, and may have been written with a
+    // longer retention. So only the present one is safe without a look.
+    let is_same_archive = old_url == Some(&location.url);
+    if !is_shorter && is_same_archive {
         return None;
     }
 
-    // An archive that the cluster returns to may have been written with a longer retention.
-    let archive = if old_url == Some(&location.url) {
+    let archive = if is_same_archive {
         Ok(super::relay(client, client.timeouts.response()).into_archive())
     } else {
         Archive::open_with_timeout(location, client.timeouts.response())
     };
 
-    let options = new.clone();
-    let read = detached(move || {
-        let mut inventory = Inventory::read(&archive?)?;
-        let now = history(&inventory);
-        inventory.apply_retention(&options, Time::now());
-        Ok((now, history(&inventory)))
-    });
-
-    // Only the hosts have to reach a new archive, so a plan must do without.
-    let preview = read.await.ok();
+    // Only the hosts have to reach a new archive, so this command may be unable to read it.
+    let preview = preview(archive, new.clone()).await;
     let may_lose = match &preview {
-        Some((now, later)) => now != later,
+        Some(preview) => preview.now != preview.afterwards,
         None => before.was_shortened,
     };
     if !is_shorter && !may_lose {
@@ -68,13 +70,30 @@ pub(super) async fn of_change(
 
     plan.line("older history is deleted for good, except what restore points need");
     match preview {
-        Some((now, later)) => plan.line(format!("now: {now}")).line(format!("afterwards: {later}")),
+        Some(Preview { now, afterwards }) => {
+            plan.line(format!("now: {now}")).line(format!("afterwards: {afterwards}"))
+        }
         None => plan.line(
             "the archive cannot be read from here; `outrigger backup list` on a host \
              shows its history",
         ),
     };
     Some(plan)
+}
+
+/// Works out what `options` would delete from an archive, without changing it. Returns `None` if
+/// the archive cannot be read.
+async fn preview(
+    archive: Result<Archive, ArchiveError>,
+    options: ArchiveOptions,
+) -> Option<Preview> {
+    let read = detached(move || {
+        let mut inventory = Inventory::read(&archive?)?;
+        let now = history(&inventory);
+        inventory.apply_retention(&options, Time::now());
+        Ok(Preview { now, afterwards: history(&inventory) })
+    });
+    read.await.ok()
 }
 
 fn history(inventory: &Inventory) -> String {

@@ -1,4 +1,8 @@
 //! `outrigger backup`: the archive of a cluster.
+//!
+//! By default a command reaches the archive through the coordinator, so it needs neither the
+//! credentials of the object store nor the key. With `--from` it opens the archive itself, which
+//! works without a cluster. [`Source`] makes that choice.
 
 mod contents;
 mod history_loss;
@@ -105,6 +109,7 @@ pub(super) fn absolute(text: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(text)
 }
 
+/// Returns a way to the archive through the coordinator.
 fn relay(client: &AdminClient, max_wait: Duration) -> Relay {
     Relay {
         client: client.cluster.client.clone(),
@@ -120,6 +125,7 @@ impl Source {
             Some(url) => url.clone(),
             None => self.url_of_cluster()?,
         };
+
         if from.is_none() && key_file.is_none() {
             return Ok(relay(client, client.timeouts.stall()).into_archive());
         }
@@ -128,7 +134,8 @@ impl Source {
         Ok(Archive::open_with_timeout(&location, client.timeouts.response())?)
     }
 
-    /// Returns the cluster for a plan. A URL need not be the archive of the current one.
+    /// Returns the name of the cluster, for a plan. An archive that is given by its URL may belong
+    /// to another cluster than the current one.
     fn cluster(&self) -> Result<String, Error> {
         Ok(match &self.from {
             Some(url) => format!("of the archive {url}"),
@@ -148,6 +155,7 @@ impl Source {
         Err(Error::Option { option: "--from", cause })
     }
 
+    /// Changes the archive directly if it was given by its URL, and else through the coordinator.
     fn change(&self, change: ArchiveChange) -> Result<(), Error> {
         if self.from.is_some() {
             return Ok(change.apply(&self.open()?)?);
@@ -181,6 +189,16 @@ async fn create_point(
     client.print_outcome(&text, warning.as_slice())
 }
 
+fn delete_point(name: &str, confirm: Confirm, source: &Source) -> Result<(), Error> {
+    let archive = source.open()?;
+    let plan = history_loss::of_deletion(&Inventory::read(&archive)?, name)
+        .ok_or_else(|| Error::Partial(format!("there is no restore point {name}")))?;
+    confirm.plan_for(&source.cluster()?, &plan, source.client.json, "Delete it?")?;
+
+    source.change(ArchiveChange::DeletePoint(name.to_owned()))?;
+    source.client.print_done(&format!("the restore point {name} is deleted"))
+}
+
 impl Backup {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         match self {
@@ -190,14 +208,7 @@ impl Backup {
             Self::Create { name, dry_run, client } => {
                 return build_runtime()?.block_on(create_point(name, dry_run, &client));
             }
-            Self::Delete { name, confirm, source } => {
-                let archive = source.open()?;
-                let plan = history_loss::of_deletion(&Inventory::read(&archive)?, &name)
-                    .ok_or_else(|| Error::Partial(format!("there is no restore point {name}")))?;
-                confirm.plan_for(&source.cluster()?, &plan, source.client.json, "Delete it?")?;
-                source.change(ArchiveChange::DeletePoint(name.clone()))?;
-                source.client.print_done(&format!("the restore point {name} is deleted"))?;
-            }
+            Self::Delete { name, confirm, source } => delete_point(&name, confirm, &source)?,
             Self::List(source) => contents::list(&source)?,
             Self::Verify { deep, source } => return contents::verify(&source, deep),
             Self::Snapshot { accept_losses, dry_run, source } => {

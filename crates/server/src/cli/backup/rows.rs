@@ -10,6 +10,7 @@ use outrigger_archive::Target;
 use outrigger_archive::internals::{Archive, Inventory, Plan, restore};
 use outrigger_cluster::internals::PartitionMap;
 use outrigger_kv::internals::{Buckets, LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
+use outrigger_replica::StoreError;
 
 use super::Source;
 use crate::Error;
@@ -29,9 +30,11 @@ pub(in crate::cli) struct PastState {
     source: Source,
 }
 
+/// An archive, and how to restore the chosen state from it.
 struct Reader {
     archive: Archive,
     plan: Plan,
+    /// Which shard owned which keys in that state.
     buckets: Buckets,
 }
 
@@ -47,6 +50,18 @@ impl PastState {
         }
 
         let plan = inventory.plan(&self.to)?;
+        self.warn_if_earlier(&plan);
+
+        if !plan.layout.is_key_value {
+            return Err(super::not_key_value());
+        }
+        let map = PartitionMap::of_layout(&plan.layout).ok_or_else(super::not_key_value)?;
+        let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
+        Ok(Reader { archive, plan, buckets })
+    }
+
+    /// Says which state is read, if it need not be the one that was asked for.
+    fn warn_if_earlier(&self, plan: &Plan) {
         if self.nearest {
             print_error(format_args!(
                 "the nearest sound state has every commit before {}",
@@ -59,13 +74,6 @@ impl PastState {
                 plan.time
             ));
         }
-
-        if !plan.layout.is_key_value {
-            return Err(super::not_key_value());
-        }
-        let map = PartitionMap::of_layout(&plan.layout).ok_or_else(super::not_key_value)?;
-        let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
-        Ok(Reader { archive, plan, buckets })
     }
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
@@ -114,6 +122,10 @@ impl PastState {
     }
 }
 
+fn open_store(dir: &Path) -> Result<Arc<LsmStore>, StoreError> {
+    LsmStore::open(dir, LsmOptions::default()).map(Arc::new)
+}
+
 impl Reader {
     fn owner(&self, key: &[u8]) -> i32 {
         self.buckets.shard_of(key).0
@@ -126,7 +138,6 @@ impl Reader {
             cause: format!("that state has no content {shard}"),
         })?;
 
-        let open = |dir: &Path| LsmStore::open(dir, LsmOptions::default()).map(Arc::new);
-        Ok(restore::into_directory(&self.archive, plan, dir, &open, &mut |_| {})?)
+        Ok(restore::into_directory(&self.archive, plan, dir, &open_store, &mut |_| {})?)
     }
 }

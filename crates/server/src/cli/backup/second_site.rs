@@ -1,4 +1,13 @@
-//! `outrigger backup promote` and `outrigger backup follow`.
+//! `outrigger backup promote` and `outrigger backup follow`: the commands of a second site, which
+//! is a read-only cluster that follows the archive of another one, its *source*.
+//!
+//! A promotion makes the site independent:
+//!
+//! 1. The command checks that the source has stopped. The two clusters share only the archive, so
+//!    it watches whether the source still writes there. `--force` skips this check.
+//! 2. It shows what may be lost, and asks.
+//! 3. It records the promotion, and waits until every shard has applied the rest of the archive.
+//! 4. It checks the source once more, and removes the source from the settings.
 
 use std::path::PathBuf;
 
@@ -6,7 +15,7 @@ use clap::Args;
 use outrigger_archive::internals::{FollowMode, SourceActivity};
 use outrigger_archive::{Location, Time};
 use outrigger_cluster::internals::admin::{Answer, Request};
-use outrigger_cluster::internals::{ArchiveSettings, FollowSettings};
+use outrigger_cluster::internals::{ArchiveReport, ArchiveSettings, FollowSettings};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -56,51 +65,93 @@ pub(in crate::cli) struct Promote {
     client: AdminClient,
 }
 
+/// What the first step of a promotion has found out about the source.
+struct Promotion<'a> {
+    location: &'a Location,
+    /// Whether to promote without reading the rest of the archive.
+    skips_rest: bool,
+    /// Why this site can follow only a part of the archive, if that is so.
+    obstacle: Option<String>,
+    /// The source's last signs of life, which must not change any more; `None` with `--force`.
+    last_activity: Option<SourceActivity>,
+}
+
 impl Promote {
     pub(super) async fn run(self) -> Result<(), Error> {
         let client = &self.client;
         let before = report(client).await?;
-        let Some(FollowSettings { location, mode, .. }) = &before.settings.follow else {
+        let Some(follow) = &before.settings.follow else {
             return Err(Error::refused("this cluster follows no archive"));
         };
 
-        let failure = before
-            .shards
-            .iter()
-            .flat_map(|shard| &shard.follow.failure)
-            .find(|failure| !failure.is_over);
-        let source = read_source(client, location).await;
-        let skips_rest =
-            self.force && (failure.is_some() || *mode != FollowMode::Follow || source.is_err());
-        let obstacle = source.as_ref().ok().and_then(|activity| activity.obstacle.clone());
+        let promotion = self.examine_source(&before, follow).await?;
+        self.confirm.plan(&promotion.plan(&before), client, "Promote this site?").await?;
 
-        // Without --force, the source has to be readable and to stay silent until the end.
-        let seen = if self.force {
-            None
-        } else if let Some(failure) = failure {
+        // The source may have started again while the question was open.
+        promotion.check_source_is_silent(client).await.map_err(needs_force)?;
+        change(client, |follow| {
+            Some(FollowSettings { mode: promotion.mode(follow.mode), ..follow })
+        })
+        .await?;
+        let complete_until = wait_promoted(client).await?;
+
+        promotion.finish(client, complete_until).await
+    }
+
+    /// Without `--force`, fails unless the archive can be followed to its end and the source has
+    /// stopped writing to it.
+    async fn examine_source<'a>(
+        &self,
+        report: &ArchiveReport,
+        follow: &'a FollowSettings,
+    ) -> Result<Promotion<'a>, Error> {
+        let location = &follow.location;
+        let mut failures = report.shards.iter().flat_map(|shard| &shard.follow.failure);
+        let failure = failures.find(|failure| !failure.is_over);
+        let activity = read_source(&self.client, location).await;
+        let obstacle = activity.as_ref().ok().and_then(|activity| activity.obstacle.clone());
+
+        if self.force {
+            // If an earlier command has begun the promotion, reading the rest has not succeeded.
+            let has_begun = follow.mode != FollowMode::Follow;
+            let skips_rest = failure.is_some() || has_begun || activity.is_err();
+            return Ok(Promotion { location, skips_rest, obstacle, last_activity: None });
+        }
+
+        if let Some(failure) = failure {
             return Err(needs_force(&failure.cause));
-        } else if let Some(obstacle) = &obstacle {
+        }
+        if let Some(obstacle) = obstacle {
             return Err(needs_force(obstacle));
-        } else {
-            let activity = source.map_err(needs_force)?;
-            watch_source(client, location, &activity).await.map_err(needs_force)?;
-            Some(activity)
-        };
+        }
 
+        let activity = activity.map_err(needs_force)?;
+        watch_source(&self.client, location, &activity).await.map_err(needs_force)?;
+        Ok(Promotion { location, skips_rest: false, obstacle: None, last_activity: Some(activity) })
+    }
+}
+
+impl Promotion<'_> {
+    /// Returns when the source was stopped cleanly, in which case its archive has all its commits.
+    fn source_stopped_at(&self) -> Option<Time> {
+        self.last_activity.as_ref()?.stopped_at
+    }
+
+    fn plan(&self, report: &ArchiveReport) -> Page {
         let mut plan = Page::default();
-        plan.line(format!("plan: stop following {} for good", location.url));
-        if skips_rest {
+        plan.line(format!("plan: stop following {} for good", self.location.url));
+
+        if self.skips_rest {
             let until =
-                before.followed_until().map_or("unknown".to_owned(), |time| time.to_string());
+                report.followed_until().map_or("unknown".to_owned(), |time| time.to_string());
             plan.line(format!(
                 "the rest of the archive is not read; the last moment here is {until}"
             ));
-        } else if let Some(obstacle) = &obstacle {
+        } else if let Some(obstacle) = &self.obstacle {
             plan.line(format!("the archive is read only in part: {obstacle}"));
         }
 
-        let stopped_at = seen.as_ref().and_then(|activity| activity.stopped_at);
-        match stopped_at {
+        match self.source_stopped_at() {
             Some(time) => plan.line(format!(
                 "the source stopped at {time}; nothing is lost unless it was started since"
             )),
@@ -108,24 +159,39 @@ impl Promote {
                 "the last commits of the source may be lost, and later ones never arrive here",
             ),
         };
-        self.confirm.plan(&plan, client, "Promote this site?").await?;
+        plan
+    }
 
-        check_silent(client, location, seen.as_ref()).await.map_err(needs_force)?;
-        change(client, |follow| {
-            let mode = match follow.mode {
-                _ if skips_rest => FollowMode::PromoteNow,
-                _ if obstacle.is_some() => FollowMode::Promote,
-                FollowMode::Follow => FollowMode::PreparePromotion,
-                begun => begun,
-            };
-            Some(FollowSettings { mode, ..follow })
-        })
-        .await?;
+    /// Returns the mode to record, given the one that is recorded now.
+    fn mode(&self, recorded: FollowMode) -> FollowMode {
+        if self.skips_rest {
+            FollowMode::PromoteNow
+        } else if self.obstacle.is_some() {
+            // Preparing would wait for the source's last layout, which this site cannot reach.
+            FollowMode::Promote
+        } else if recorded == FollowMode::Follow {
+            FollowMode::PreparePromotion
+        } else {
+            // An earlier command has begun the promotion, which must not go back a step.
+            recorded
+        }
+    }
 
-        let time = wait_promoted(client).await?;
+    async fn check_source_is_silent(&self, client: &AdminClient) -> Result<(), Error> {
+        match &self.last_activity {
+            Some(seen) => check_silent(client, self.location, seen).await,
+            None => Ok(()),
+        }
+    }
 
-        let silence = check_silent(client, location, seen.as_ref()).await;
+    /// Removes the source from the settings, and reports what this site has of its commits.
+    async fn finish(&self, client: &AdminClient, complete_until: Time) -> Result<(), Error> {
+        // The shards are independent already, so a source that has started again cannot stop the
+        // promotion any more. It only changes what is reported.
+        let silence = self.check_source_is_silent(client).await;
         change(client, |_| None).await?;
+
+        let time = complete_until.to_string();
         let done = format!(
             "this cluster is independent, and has every commit of its source before {time}"
         );
@@ -133,14 +199,14 @@ impl Promote {
             return Err(Error::Partial(format!("{done}. Later ones may be lost: {error}")));
         }
 
-        let time = time.to_string();
-        let is_lossless = stopped_at.is_some();
+        let is_lossless = self.source_stopped_at().is_some();
         let json = json!({ "done": done, "complete_until": time, "lossless": is_lossless });
         print_answer(client.json, &json, &done)
     }
 }
 
-/// Fails if a source that has recorded no stop writes to its archive within its limit of silence.
+/// Waits for as long as a running source could stay silent, and fails if it writes meanwhile. A
+/// source that has recorded a clean stop is believed at once.
 async fn watch_source(
     client: &AdminClient,
     location: &Location,
@@ -154,7 +220,7 @@ async fn watch_source(
     let began = Instant::now();
     while began.elapsed() < seen.silence_limit {
         sleep(5 * POLL_INTERVAL).await;
-        check_silent(client, location, Some(seen)).await?;
+        check_silent(client, location, seen).await?;
     }
     Ok(())
 }
@@ -189,7 +255,8 @@ async fn wait_promoted(client: &AdminClient) -> Result<Time, Error> {
     }
 }
 
-/// Changes the settings as they are now, because the coordinator changes them too.
+/// Changes what this site follows. The settings are read again first, because the coordinator
+/// changes them too.
 async fn change(
     client: &AdminClient,
     change: impl FnOnce(FollowSettings) -> Option<FollowSettings>,
@@ -212,15 +279,13 @@ async fn read_source(client: &AdminClient, location: &Location) -> Result<Source
     }
 }
 
-/// Fails if the source has written since it was `seen`. With `None`, nothing is checked.
+/// Fails if the source has written since it was `seen`.
 async fn check_silent(
     client: &AdminClient,
     location: &Location,
-    seen: Option<&SourceActivity>,
+    seen: &SourceActivity,
 ) -> Result<(), Error> {
-    if let Some(seen) = seen
-        && *seen != read_source(client, location).await?
-    {
+    if *seen != read_source(client, location).await? {
         return Err(Error::refused("the source still writes to its archive; stop it first"));
     }
     Ok(())

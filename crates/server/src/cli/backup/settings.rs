@@ -1,4 +1,7 @@
-//! `outrigger backup configure`.
+//! `outrigger backup configure`: starts, changes or stops the archiving of a running cluster.
+//!
+//! An option that is not given keeps its present value. A change that gives up history shows what
+//! is lost, and asks. The command then waits until the archive can be restored.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -42,6 +45,7 @@ pub(in crate::cli) struct Configure {
     client: AdminClient,
 }
 
+/// Asks the coordinator for the settings and the state of the archives.
 pub(in crate::cli) async fn report(client: &AdminClient) -> Result<ArchiveReport, Error> {
     let address = &client.address.coordinator;
     let report = archive::report(&client.cluster, address, client.timeouts.response()).await?;
@@ -52,24 +56,36 @@ impl Configure {
     pub(super) async fn run(self) -> Result<(), Error> {
         let client = &self.client;
         let address = &client.address.coordinator;
-        let max_wait = client.timeouts.stall();
         let before = archive::report(&client.cluster, address, client.timeouts.response()).await?;
         let before = before.map(|report| report.settings);
-        let ArchiveSettings { location, mut options, follow, was_shortened } =
-            before.clone().unwrap_or_default();
 
-        // An option that is not given keeps its present value.
-        let (url, key_file) = location.map(|location| (location.url, location.key_file)).unzip();
-        let location = match self.archive.or(url) {
-            _ if self.off => None,
-            Some(url) => Some(Location { url, key_file: self.key_file.or(key_file.flatten()) }),
-            None => {
-                return Err(Error::Option {
-                    option: "--archive",
-                    cause: "the cluster has no archive yet; give its URL".to_owned(),
-                });
-            }
-        };
+        let wanted = self.apply_to(before.as_ref())?;
+        archive::check_free(wanted.location.clone(), client.state().await?.cluster).await?;
+        if let Some(plan) = history_loss::of_change(client, before.as_ref(), &wanted).await {
+            self.confirm.plan(&plan, client, "Change the archive?").await?;
+        }
+
+        let retention = wanted.options.retention();
+        let step =
+            wanted.location.as_ref().map(|to| format!("archive to {}; keep {retention}", to.url));
+        self.confirm.dry_run.stop(client, step).await?;
+        client.execute(&wanted.replacing(before.as_ref())).await?;
+
+        let max_wait = client.timeouts.stall();
+        let mut done =
+            archive::wait_restorable(&client.cluster, address, max_wait, !client.json).await?;
+        if wanted.location.is_some() {
+            done.push_str(&format!("; it keeps {retention}"));
+        }
+        client.print_done(&done)
+    }
+
+    /// Returns the settings that result from the options. `before` is `None` for a cluster that
+    /// never had an archive.
+    fn apply_to(&self, before: Option<&ArchiveSettings>) -> Result<ArchiveSettings, Error> {
+        let ArchiveSettings { location, mut options, follow, was_shortened } =
+            before.cloned().unwrap_or_default();
+        let location = self.location(location)?;
 
         options.interval = self.interval.unwrap_or(options.interval);
         options.keep = self.keep.unwrap_or(options.keep);
@@ -80,25 +96,27 @@ impl Configure {
         if let Some(location) = &location {
             location.check()?;
         }
-        archive::check_free(location.clone(), client.state().await?.cluster).await?;
 
-        let was_shortened = was_shortened
-            || before.as_ref().is_some_and(|old| history_loss::is_shorter(&options, &old.options));
-        let wanted = ArchiveSettings { location, options, follow, was_shortened };
-        if let Some(plan) = history_loss::of_change(client, before.as_ref(), &wanted).await {
-            self.confirm.plan(&plan, client, "Change the archive?").await?;
+        let is_shorter = before.is_some_and(|old| history_loss::is_shorter(&options, &old.options));
+        Ok(ArchiveSettings {
+            location,
+            options,
+            follow,
+            was_shortened: was_shortened || is_shorter,
+        })
+    }
+
+    /// Returns where to archive from now on; `None` with `--off`.
+    fn location(&self, present: Option<Location>) -> Result<Option<Location>, Error> {
+        if self.off {
+            return Ok(None);
         }
 
-        let plan =
-            |to: &Location| format!("archive to {}; keep {}", to.url, wanted.options.retention());
-        self.confirm.dry_run.stop(client, wanted.location.as_ref().map(plan)).await?;
-        client.execute(&wanted.replacing(before.as_ref())).await?;
-
-        let mut done =
-            archive::wait_restorable(&client.cluster, address, max_wait, !client.json).await?;
-        if wanted.location.is_some() {
-            done.push_str(&format!("; it keeps {}", wanted.options.retention()));
-        }
-        client.print_done(&done)
+        let (url, key_file) = present.map(|location| (location.url, location.key_file)).unzip();
+        let Some(url) = self.archive.clone().or(url) else {
+            let cause = "the cluster has no archive yet; give its URL".to_owned();
+            return Err(Error::Option { option: "--archive", cause });
+        };
+        Ok(Some(Location { url, key_file: self.key_file.clone().or(key_file.flatten()) }))
     }
 }
