@@ -38,60 +38,103 @@ pub(super) struct Compare {
     client: AdminClient,
 }
 
+/// The outcome of comparing one mirror with its primary.
+struct Compared {
+    shard: ShardId,
+    primary: String,
+    mirror: String,
+    report: Result<ComparisonReport, outrigger_node::Error>,
+}
+
 impl Compare {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let state = self.client.state().await?;
-        let pairs = data_pairs(&state);
-        let named = |pair: &&Pair<'_>| self.shard.is_none_or(|wanted| wanted == pair.shard.0);
-        let pairs: Vec<_> = pairs.iter().filter(named).collect();
-        if let Some(shard) = self.shard
-            && pairs.is_empty()
-        {
-            return Err(Error::refused(format!("there is no content {shard}")));
-        }
-
-        let mut rows = Vec::new();
-        let mut remarks = Vec::new();
-        for pair in pairs {
+        let mut compared = Vec::new();
+        for pair in self.chosen_pairs(&state)? {
             let Some(primary) = pair.primary() else { continue };
-            for mirror in pair.mirrors().filter(|replica| !replica.is_being_removed()) {
-                let names = [primary.name(), mirror.name()];
-                let targets = [&target(&state, primary), &target(&state, mirror)];
-                let patience = self.client.timeouts.response();
-                let report =
-                    compare_replicas(&self.client.cluster, Comparison::new(), targets, patience)
-                        .await;
-
-                let result = match &report {
-                    Ok(ComparisonReport { difference: None, state_at: None, .. }) => "logs equal",
-                    Ok(ComparisonReport { difference: None, .. }) => "equal",
-                    Ok(ComparisonReport { difference: Some(difference), .. }) => {
-                        let difference = difference.describe([&names[0], &names[1]]);
-                        remarks.push(format!("content {}: {difference}", pair.shard));
-                        "different"
-                    }
-                    Err(error) => {
-                        remarks.push(format!("content {}: {error}", pair.shard));
-                        "not compared"
-                    }
-                };
-                rows.push(row(pair.shard, &names, report.as_ref().ok(), result));
+            for mirror in pair.remaining_mirrors() {
+                compared.push(self.compare(&state, primary, mirror).await);
             }
         }
 
         let mut page = Page::default();
-        if rows.is_empty() {
+        if compared.is_empty() {
             page.remark("notes", "there is no mirror to compare");
         } else {
-            page.rows("compared", UNTITLED, COMPARED, rows);
+            page.rows("compared", UNTITLED, COMPARED, compared.iter().map(Compared::row).collect());
         }
 
-        for remark in &remarks {
-            page.remark("differences", remark);
+        let problems: Vec<_> = compared.iter().filter_map(Compared::problem).collect();
+        for problem in &problems {
+            page.remark("differences", problem);
         }
 
         page.print(self.client.json)?;
-        Ok(Verdict::good_if(remarks.is_empty()))
+        Ok(Verdict::good_if(problems.is_empty()))
+    }
+
+    fn chosen_pairs<'a>(&self, state: &'a ClusterState) -> Result<Vec<Pair<'a>>, Error> {
+        let mut pairs = data_pairs(state);
+        if let Some(shard) = self.shard {
+            pairs.retain(|pair| pair.shard.0 == shard);
+            if pairs.is_empty() {
+                return Err(Error::refused(format!("there is no content {shard}")));
+            }
+        }
+        Ok(pairs)
+    }
+
+    async fn compare(
+        &self,
+        state: &ClusterState,
+        primary: &ReplicaEntry<'_>,
+        mirror: &ReplicaEntry<'_>,
+    ) -> Compared {
+        let targets = [&target(state, primary), &target(state, mirror)];
+        let time_limit = self.client.timeouts.response();
+        let report =
+            compare_replicas(&self.client.cluster, Comparison::new(), targets, time_limit).await;
+        Compared { shard: primary.shard, primary: primary.name(), mirror: mirror.name(), report }
+    }
+}
+
+impl Compared {
+    /// Returns how the replicas differ, or why they could not be compared.
+    fn problem(&self) -> Option<String> {
+        match &self.report {
+            Ok(report) => {
+                let difference =
+                    report.difference.as_ref()?.describe([&self.primary, &self.mirror]);
+                Some(format!("content {}: {difference}", self.shard))
+            }
+            Err(error) => Some(format!("content {}: {error}", self.shard)),
+        }
+    }
+
+    fn row(&self) -> Row {
+        let result = match &self.report {
+            Ok(ComparisonReport { difference: Some(_), .. }) => "different",
+            Ok(ComparisonReport { state_at: Some(_), .. }) => "equal",
+            // Not every store has a fingerprint by which states can be compared.
+            Ok(_) => "logs equal",
+            Err(_) => "not compared",
+        };
+
+        let report = self.report.as_ref().ok();
+        let fingerprint = report.and_then(|report| report.fingerprint);
+        Row::new([
+            self.shard.into(),
+            self.primary.as_str().into(),
+            self.mirror.as_str().into(),
+            Cell::or_dash(report.map(|report| report.from)),
+            Cell::or_dash(report.map(|report| report.to)),
+            Cell::or_dash(report.map(|report| report.hash.to_string())),
+            Cell::or_dash(report.map(|report| report.stored_bytes)),
+            Cell::or_dash(report.and_then(|report| report.state_at)),
+            Cell::or_dash(fingerprint.map(|hash| format!("{hash:016x}"))),
+            result.into(),
+        ])
+        .bad_if(self.problem().is_some())
     }
 }
 
@@ -103,29 +146,4 @@ fn target(state: &ClusterState, replica: &ReplicaEntry<'_>) -> RpcTarget {
         instance: replica.id(),
         role: Role::Operator,
     }
-}
-
-fn row(
-    shard: ShardId,
-    names: &[String; 2],
-    report: Option<&ComparisonReport>,
-    result: &str,
-) -> Row {
-    let [primary, mirror] = names;
-    let cell = |value_of: &dyn Fn(&ComparisonReport) -> Option<Cell>| {
-        report.and_then(value_of).unwrap_or(Cell::Missing("-"))
-    };
-    Row::new([
-        Cell::Signed(i64::from(shard.0)),
-        primary.as_str().into(),
-        mirror.as_str().into(),
-        cell(&|report| Some(Cell::Lsn(report.from))),
-        cell(&|report| Some(Cell::Lsn(report.to))),
-        cell(&|report| Some(report.hash.to_string().into())),
-        cell(&|report| Some(report.stored_bytes.into())),
-        cell(&|report| report.state_at.map(Cell::Lsn)),
-        cell(&|report| report.fingerprint.map(|hash| format!("{hash:016x}").into())),
-        result.into(),
-    ])
-    .bad_if(report.is_none_or(|report| report.difference.is_some()))
 }

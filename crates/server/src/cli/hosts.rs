@@ -1,4 +1,8 @@
 //! Hosts from a cluster file that the catalog may not know yet, and requests to their agents.
+//!
+//! A command that adds instances first checks that the file is about the cluster whose coordinator
+//! has answered, and has the agents check the new directories. It claims the agents of new hosts
+//! only after that.
 
 use std::path::Path;
 
@@ -28,11 +32,14 @@ pub(super) fn hosts_from_file(
 
 /// Returns those of these hosts that are not in the catalog.
 pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<Host>) -> Vec<Host> {
-    let known = |name: &str| state.hosts.iter().any(|member| member.host.name == name);
     // A file that only lists hosts must not make them run another program than the others.
     let program = state.hosts.first().map(|member| member.host.program.clone()).unwrap_or_default();
-    let new = hosts.into_iter().filter(|host| !known(&host.name));
+    let new = hosts.into_iter().filter(|host| !is_in_catalog(state, host));
     new.map(|host| Host { program: program.clone(), ..host }).collect()
+}
+
+fn is_in_catalog(state: &ClusterState, host: &Host) -> bool {
+    state.hosts.iter().any(|member| member.host.name == host.name)
 }
 
 /// Checks that the hosts which a command names belong to the coordinator that has answered. That
@@ -60,32 +67,25 @@ pub(super) async fn is_same_cluster(
 ) -> Result<bool, Error> {
     let listed: Vec<_> =
         state.hosts.iter().flat_map(|member| &member.host.agent_addresses).collect();
+
+    // With no agents on one side, there is nothing to compare.
     let mut has_member = named.is_empty() || listed.is_empty();
     let mut asked = JoinSet::new();
     for host in named {
-        // A copy may have one address of its original, so only the others say who it is.
+        // A copy of a machine may keep one address of its original, so only the addresses that the
+        // catalog does not list can show who the host is.
         let mut addresses = host.agent_addresses.clone();
         addresses.retain(|address| !listed.contains(&address));
 
         if addresses.is_empty() {
             has_member = true;
-            continue;
+        } else {
+            asked
+                .spawn(identify_agent(client.cluster.for_cluster(ClusterId::default()), addresses));
         }
-
-        let cluster = client.cluster.for_cluster(ClusterId::default());
-        asked.spawn(async move {
-            let request = MachineRequest::Describe { resolve: None };
-            let agent = AgentTarget::at(&cluster, &addresses);
-            let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await;
-            (
-                addresses.join(", "),
-                cluster.id(),
-                report.ok().and_then(|report| report.quarantine_reason),
-            )
-        });
     }
 
-    for (address, cluster, quarantine_reason) in asked.join_all().await {
+    for AgentIdentity { address, cluster, quarantine_reason } in asked.join_all().await {
         if let Some(reason) = quarantine_reason {
             return Err(other_cluster(client, state, &format!("at {address}, {reason}")));
         }
@@ -99,6 +99,28 @@ pub(super) async fn is_same_cluster(
     }
 
     Ok(has_member)
+}
+
+/// What an agent has said about itself.
+struct AgentIdentity {
+    address: String,
+    /// The default id if the agent belongs to no cluster, or has not answered.
+    cluster: ClusterId,
+    /// Why it stays out of its cluster, as the copy of a machine does.
+    quarantine_reason: Option<String>,
+}
+
+/// Asks an agent who it is. `client` must name no cluster, so that it learns that of the agent.
+async fn identify_agent(client: RpcClient, addresses: Vec<String>) -> AgentIdentity {
+    let request = MachineRequest::Describe { resolve: None };
+    let agent = AgentTarget::at(&client, &addresses);
+    let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await;
+
+    AgentIdentity {
+        address: addresses.join(", "),
+        cluster: client.id(),
+        quarantine_reason: report.ok().and_then(|report| report.quarantine_reason),
+    }
 }
 
 fn other_cluster(client: &AdminClient, state: &ClusterState, reason: &str) -> Error {
@@ -117,7 +139,7 @@ pub(super) async fn check_file_is_of_cluster(
 ) -> Result<(), Error> {
     let Some(path) = path else { return Ok(()) };
     let mut hosts: Vec<_> = hosts_from_file(path)?.1.into_iter().map(|(_, row)| row).collect();
-    hosts.retain(|host| state.hosts.iter().any(|member| member.host.name == host.name));
+    hosts.retain(|host| is_in_catalog(state, host));
     check_same_cluster(client, state, &hosts).await
 }
 
@@ -137,13 +159,13 @@ pub(super) fn agent_of(cluster: &RpcClient, host: &Host) -> AgentTarget {
 pub(super) async fn ask_host(
     client: &AdminClient,
     host: &Host,
-    ask: &AgentRequest,
+    request: &AgentRequest,
 ) -> Result<AgentResponse, Error> {
     if host.agent_addresses.is_empty() {
         return Err(Error::refused(format!("host {} has no agent", host.name)));
     }
 
-    match ask_agent(&agent_of(&client.cluster, host), ask, client.timeouts.response()).await? {
+    match ask_agent(&agent_of(&client.cluster, host), request, client.timeouts.response()).await? {
         AgentResponse::Denied(Denial { text, .. }) => {
             Err(Error::refused(format!("the agent of host {}: {text}", host.name)))
         }
@@ -190,7 +212,8 @@ pub(super) async fn check_data_dirs(
     Ok(())
 }
 
-/// Assigns the agents of these hosts to the cluster.
+/// Assigns the agents of these hosts to the cluster, after a check of the network between them and
+/// the hosts that it has.
 ///
 /// # Errors
 /// An agent cannot be reached, or belongs to another cluster.
@@ -207,8 +230,8 @@ pub(super) async fn claim_agents(
     }
 
     for host in hosts {
-        let ask = AgentRequest::Claim { cluster: state.cluster, host: host.name.clone() };
-        instruct_host(client, host, &ask).await?;
+        let claim = AgentRequest::Claim { cluster: state.cluster, host: host.name.clone() };
+        instruct_host(client, host, &claim).await?;
     }
     Ok(())
 }

@@ -19,8 +19,8 @@ use outrigger_cluster::internals::placement::{
 use outrigger_cluster::internals::{Dbid, DesiredState, Host, Instance, Rebuild};
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::page::{Cell, Label, Page, Row, UNTITLED};
-use super::state::replicas::{CATALOG, ReplicaEntry, pairs};
+use super::page::{Label, Page, Row, UNTITLED};
+use super::state::replicas::{CATALOG, Pair, ReplicaEntry, pairs};
 use super::state::tables::mirroring;
 use crate::Error;
 
@@ -34,45 +34,57 @@ const PLAN: &[Label] = &[
     ("Datadir", "datadir"),
 ];
 
+/// A preferred primary, as far as the layout depends on it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Primary<'a> {
+    shard: ShardId,
+    data_dir: &'a str,
+}
+
+/// The preferred primaries of each host that has any, ordered by shard.
+type PrimariesByHost<'a> = BTreeMap<&'a str, Vec<Primary<'a>>>;
+
+/// Returns the layout that the cluster has now, so that the planner can extend it.
 pub(super) fn existing_layout(state: &ClusterState) -> Layout {
+    let primaries = primaries_by_host(state);
+    let primaries_per_host = primaries.values().map(Vec::len).max().unwrap_or(0);
+    let hosts = hosts(state, &primaries);
     let instances = instances(state);
-    let first: BTreeMap<&str, ShardId> = first_shards(state);
-    let mut hosts: Vec<HostSpec> = state
-        .hosts
-        .iter()
-        .map(|member| host(&member.host, first.contains_key(member.host.name.as_str())))
-        .collect();
 
-    hosts.sort_by_key(|host| match first.get(host.name.as_str()) {
-        Some(shard) => (0, *shard, String::new()),
-        None => (1, CATALOG, host.name.clone()),
-    });
-
-    let primaries_per_host = primaries_by_host(state).values().map(Vec::len).max().unwrap_or(0);
-    let data = || instances.iter().filter(|placed| placed.shard != CATALOG);
-    let lowest = data().filter(|placed| placed.role == Role::Primary);
-    let lowest = lowest.map(|placed| placed.location.port).min().unwrap_or(0);
-    let port = |name, other| match u16::try_from(state.settings.get(name).copied().unwrap_or(0)) {
-        Ok(port) if port > 0 => port,
-        _ => other,
+    let ports = Ports {
+        primaries: port_setting(state, "port_base")
+            .unwrap_or_else(|| lowest_primary_port(&instances)),
+        mirrors: port_setting(state, "mirror_port_base")
+            .unwrap_or_else(|| free_port_base(&hosts, &instances, primaries_per_host)),
     };
 
-    let after = free_port_base(&hosts, &instances, primaries_per_host);
     Layout {
         mirroring: mirroring(state).unwrap_or(Mirroring::Group),
         primaries_per_host,
-        ports: Ports {
-            primaries: port("port_base", lowest),
-            mirrors: port("mirror_port_base", after),
-        },
-        directories: directories(state, primaries_per_host),
+        ports,
+        directories: directories(state, &primaries),
         hosts,
         instances,
     }
 }
 
+/// Returns the hosts in the order of their first shard, and then those without segments by name.
+fn hosts(state: &ClusterState, primaries: &PrimariesByHost<'_>) -> Vec<HostSpec> {
+    let mut hosts: Vec<_> = state
+        .hosts
+        .iter()
+        .map(|member| host_spec(&member.host, primaries.contains_key(member.host.name.as_str())))
+        .collect();
+
+    hosts.sort_by_key(|host| {
+        let first = primaries.get(host.name.as_str()).and_then(|primaries| primaries.first());
+        (first.is_none(), first.map(|primary| primary.shard), host.name.clone())
+    });
+    hosts
+}
+
 /// Returns a host of the catalog for the planner.
-fn host(row: &Host, segments: bool) -> HostSpec {
+fn host_spec(row: &Host, carries_segments: bool) -> HostSpec {
     let agent = row.agent_addresses.first().and_then(|agent| agent.rsplit_once(':'));
     HostSpec {
         name: row.name.clone(),
@@ -80,38 +92,34 @@ fn host(row: &Host, segments: bool) -> HostSpec {
         agent_port: agent.and_then(|(_, port)| port.parse().ok()),
         rack: row.rack.clone(),
         storage: row.storage.clone(),
-        carries_segments: segments,
+        carries_segments,
     }
 }
 
+/// Returns the acting primary and one mirror of each shard, ordered by dbid.
 fn instances(state: &ClusterState) -> Vec<PlacedInstance> {
     let mut placed = Vec::new();
     for pair in pairs(state) {
-        let acts = |replica: &ReplicaEntry<'_>| match pair.state {
-            Some(_) => replica.is_primary(),
-            None => replica.prefers_primary(),
-        };
-        let mut add = |replica: Option<&ReplicaEntry<'_>>, role| {
-            if let Some(replica) = replica
-                && let Some(dbid) = replica.dbid()
-            {
-                placed.push(PlacedInstance {
-                    dbid,
-                    shard: pair.shard,
-                    role,
-                    location: place_of(replica),
-                });
-            }
-        };
-        add(pair.replicas.iter().find(|replica| acts(replica)), Role::Primary);
+        let primary = pair.replicas.iter().find(|replica| acts_as_primary(&pair, replica));
+        placed.extend(primary.and_then(|primary| placed_as(primary, Role::Primary)));
 
-        let mirrors =
-            pair.replicas.iter().filter(|replica| !acts(replica) && !replica.is_being_removed());
-        add(mirrors.min_by_key(|replica| replica.dbid()), Role::Mirror);
+        let mirrors = pair.remaining().filter(|replica| !acts_as_primary(&pair, replica));
+        let oldest = mirrors.min_by_key(|replica| replica.dbid());
+        placed.extend(oldest.and_then(|mirror| placed_as(mirror, Role::Mirror)));
     }
 
     placed.sort_by_key(|placed| placed.dbid);
     placed
+}
+
+/// A shard that has no configuration yet will start with its preferred primary.
+fn acts_as_primary(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> bool {
+    if pair.state.is_some() { replica.is_primary() } else { replica.prefers_primary() }
+}
+
+fn placed_as(replica: &ReplicaEntry<'_>, role: Role) -> Option<PlacedInstance> {
+    let dbid = replica.dbid()?;
+    Some(PlacedInstance { dbid, shard: replica.shard, role, location: place_of(replica) })
 }
 
 pub(super) fn place_of(replica: &ReplicaEntry<'_>) -> InstanceLocation {
@@ -123,23 +131,34 @@ pub(super) fn place_of(replica: &ReplicaEntry<'_>) -> InstanceLocation {
     }
 }
 
-/// Returns the shards of which each host is the preferred primary, with their data directories.
-fn primaries_by_host(state: &ClusterState) -> BTreeMap<&str, Vec<(ShardId, &str)>> {
-    let mut slots: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+/// Returns the catalog's rows of the segments that should have this role.
+fn segments_preferring(state: &ClusterState, role: Role) -> impl Iterator<Item = &Instance> {
     let rows = state.instances.iter().map(|instance| &instance.row);
-    for row in rows.filter(|row| row.shard != CATALOG && row.preferred_role == Role::Primary) {
-        slots.entry(&row.host).or_default().push((row.shard, row.data_dir.as_str()));
-    }
-
-    for of_host in slots.values_mut() {
-        of_host.sort_unstable();
-    }
-    slots
+    rows.filter(move |row| row.shard != CATALOG && row.preferred_role == role)
 }
 
-fn first_shards(state: &ClusterState) -> BTreeMap<&str, ShardId> {
-    let slots = primaries_by_host(state).into_iter();
-    slots.filter_map(|(host, slots)| Some((host, slots.first()?.0))).collect()
+fn primaries_by_host(state: &ClusterState) -> PrimariesByHost<'_> {
+    let mut by_host = PrimariesByHost::new();
+    for row in segments_preferring(state, Role::Primary) {
+        let primary = Primary { shard: row.shard, data_dir: &row.data_dir };
+        by_host.entry(&row.host).or_default().push(primary);
+    }
+
+    for primaries in by_host.values_mut() {
+        primaries.sort_unstable();
+    }
+    by_host
+}
+
+/// Returns a port from the settings; `None` if it is not set.
+fn port_setting(state: &ClusterState, name: &str) -> Option<u16> {
+    u16::try_from(*state.settings.get(name)?).ok().filter(|port| *port > 0)
+}
+
+fn lowest_primary_port(instances: &[PlacedInstance]) -> u16 {
+    let primaries =
+        instances.iter().filter(|placed| placed.shard != CATALOG && placed.role == Role::Primary);
+    primaries.map(|placed| placed.location.port).min().unwrap_or(0)
 }
 
 /// Returns the lowest port above all segments from which `count` consecutive ports are free on
@@ -154,51 +173,49 @@ fn free_port_base(hosts: &[HostSpec], instances: &[PlacedInstance], count: usize
         .collect();
 
     let count = u16::try_from(count).unwrap_or(u16::MAX);
-    let is_free = |base: &u16| {
-        base.checked_add(count).is_some_and(|end| taken.range(*base..end).next().is_none())
-    };
-    (highest.saturating_add(1)..u16::MAX).find(is_free).unwrap_or(u16::MAX)
+    (highest.saturating_add(1)..u16::MAX)
+        .find(|&base| are_free(&taken, base, count))
+        .unwrap_or(u16::MAX)
 }
 
-fn directories(state: &ClusterState, slots_per_host: usize) -> Directories {
-    let of_hosts = primaries_by_host(state);
-    let fullest = of_hosts.iter().max_by_key(|(_, slots)| slots.len());
-    let (name, slots) = fullest.map_or(("", &[][..]), |(name, slots)| (name, &slots[..]));
-    let primaries: Vec<_> =
-        slots.iter().map(|(_, dir)| with_host_placeholder(directory_of(dir), name)).collect();
+fn are_free(taken: &BTreeSet<u16>, base: u16, count: u16) -> bool {
+    base.checked_add(count).is_some_and(|end| taken.range(base..end).next().is_none())
+}
 
-    let rows = state.instances.iter().map(|instance| &instance.row);
-    let first_mirror =
-        rows.clone().find(|row| row.shard != CATALOG && row.preferred_role == Role::Mirror);
-    let mut mirrors: Vec<_> = match first_mirror {
-        Some(first) => {
-            let here = rows.filter(|row| {
-                row.host == first.host && row.shard != CATALOG && row.preferred_role == Role::Mirror
-            });
-            here.map(|row| with_host_placeholder(directory_of(&row.data_dir), &row.host)).collect()
-        }
+/// Returns the directories in which a host has its primaries and its mirrors. A list has one
+/// directory for each segment of a host, or a single one for all of them.
+fn directories(state: &ClusterState, by_host: &PrimariesByHost<'_>) -> Directories {
+    // Only the host with the most primaries shows the directory of each of them.
+    let mut primaries = Vec::new();
+    if let Some((host, of_host)) = by_host.iter().max_by_key(|(_, of_host)| of_host.len()) {
+        primaries.extend(of_host.iter().map(|primary| template_of(primary.data_dir, host)));
+    }
+
+    let mut mirrors: Vec<_> = match segments_preferring(state, Role::Mirror).next() {
+        Some(first) => segments_preferring(state, Role::Mirror)
+            .filter(|row| row.host == first.host)
+            .map(|row| template_of(&row.data_dir, &row.host))
+            .collect(),
         None => primaries.iter().map(|directory| mirror_directory_beside(directory)).collect(),
     };
-    if mirrors.len() != slots_per_host {
+    if mirrors.len() != primaries.len() {
         mirrors.truncate(1);
     }
 
-    let collapse_equal = |mut directories: Vec<String>| {
-        if directories.windows(2).all(|pair| pair[0] == pair[1]) {
-            directories.truncate(1);
-        }
-        directories
-    };
-    Directories { primaries: collapse_equal(primaries), mirrors: collapse_equal(mirrors) }
+    Directories { primaries: one_if_all_equal(primaries), mirrors: one_if_all_equal(mirrors) }
 }
 
-fn directory_of(dir: &str) -> &str {
-    dir.trim_end_matches('/').rsplit_once('/').map_or("", |(directory, _)| directory)
+fn one_if_all_equal(mut directories: Vec<String>) -> Vec<String> {
+    if directories.windows(2).all(|pair| pair[0] == pair[1]) {
+        directories.truncate(1);
+    }
+    directories
 }
 
-/// Replaces the name of the host in a directory by its placeholder.
-fn with_host_placeholder(directory: &str, host: &str) -> String {
-    let parts = directory.split('/');
+/// Returns the parent of a data directory, with the name of the host replaced by its placeholder.
+fn template_of(data_dir: &str, host: &str) -> String {
+    let parent = data_dir.trim_end_matches('/').rsplit_once('/').map_or("", |(parent, _)| parent);
+    let parts = parent.split('/');
     let parts =
         parts.map(|part| if part == host && !host.is_empty() { HOST_PLACEHOLDER } else { part });
     parts.collect::<Vec<_>>().join("/")
@@ -244,12 +261,12 @@ pub(super) fn add_instances(plan: &mut Page, rows: &[(Dbid, Instance)]) {
 fn plan_row((dbid, row): &(Dbid, Instance)) -> Row {
     let role = if row.preferred_role == Role::Primary { "primary" } else { "mirror" };
     Row::new([
-        u64::from(dbid.0).into(),
-        Cell::Signed(i64::from(row.shard.0)),
+        (*dbid).into(),
+        row.shard.into(),
         role.into(),
         row.host.as_str().into(),
         row.address().into(),
-        u64::from(row.port()).into(),
+        row.port().into(),
         row.data_dir.as_str().into(),
     ])
 }

@@ -1,4 +1,7 @@
 //! `outrigger votes`: the agents that decide which process is the coordinator.
+//!
+//! `--give` and `--take` only record a wish in the catalog. The coordinator then changes the list of
+//! voters, which needs a majority of them, so the command waits until the list has followed.
 
 use std::time::Duration;
 
@@ -34,14 +37,12 @@ impl Votes {
         let client = &self.client;
         let given = self.give.iter().map(|host| (host, true));
         let changes = given.chain(self.take.iter().map(|host| (host, false)));
-        let request = |host: &str, votes| Request::SetVote { host: host.to_owned(), votes };
-        let steps = changes.clone().filter_map(|(host, votes)| request(host, votes).change());
+        let steps = changes.clone().filter_map(|(host, votes)| set_vote(host, votes).change());
         self.dry_run.stop(client, steps).await?;
 
         for (host, votes) in changes {
-            client.execute(&request(host, votes)).await?;
-            let has_vote = |state: &ClusterState| state.votes.iter().any(|vote| vote.host == *host);
-            wait_for_voters(client, |state| has_vote(state) == votes).await?;
+            client.execute(&set_vote(host, votes)).await?;
+            wait_for_voters(client, |state| has_vote(state, host) == votes).await?;
         }
 
         let state = client.state().await?;
@@ -54,10 +55,18 @@ impl Votes {
     }
 }
 
+fn set_vote(host: &str, votes: bool) -> Request {
+    Request::SetVote { host: host.to_owned(), votes }
+}
+
+fn has_vote(state: &ClusterState, host: &str) -> bool {
+    state.votes.iter().any(|vote| vote.host == host)
+}
+
 /// Waits until the list of voters has followed a recorded request.
 ///
 /// # Errors
-/// It has not within the time limit, or the coordinator does not answer.
+/// The list has not changed within the time limit, or the coordinator does not answer.
 pub(super) async fn wait_for_voters(
     client: &AdminClient,
     is_done: impl Fn(&ClusterState) -> bool,

@@ -1,15 +1,16 @@
 //! Submits an operation and shows its progress. Nothing here changes the course of an operation,
 //! so the command can be interrupted at any time.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
+use outrigger_cluster::internals::CATALOG;
 use outrigger_cluster::internals::admin::{
     Answer, OperationId, OperationState, Outcome, RecoverMode, Request, Task,
 };
 use tokio::time::{Instant, sleep};
 
+use super::stall::StallDetector;
 use super::streamed_bytes::streamed_bytes;
 use crate::cli::admin_client::{AdminClient, answer_error};
 use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
@@ -18,9 +19,6 @@ use crate::wait_progress::WaitProgress;
 use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to follow an operation that waits only for an administrator. An agent that was just
-/// started connects sooner, and the next way of recovery is tried sooner.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLICAS: &[Label] = &[
     ("Host", "host"),
     ("Port", "port"),
@@ -58,13 +56,14 @@ impl Report {
         client: &AdminClient,
         done: &str,
     ) -> Result<Verdict, Error> {
-        let OperationState { id, outcome, .. } = self.operation;
-        if outcome == Some(Outcome::Done) {
+        let id = self.operation.id;
+        if self.operation.outcome == Some(Outcome::Done) {
             self.page.remark("notes", done);
         }
 
+        // A task with nothing to do was never recorded, and has no id.
         if client.json && id != OperationId::default() {
-            let outcome = outcome.map_or("running".to_owned(), |outcome| outcome.to_string());
+            let outcome = outcome_text(&self.operation);
             let facts = vec![Fact::new("", "id", id.0), Fact::new("", "outcome", outcome)];
             self.page.facts("operation", UNTITLED, facts);
         }
@@ -74,7 +73,7 @@ impl Report {
     }
 }
 
-/// Returns `None` if nothing has to be done.
+/// Has the coordinator record a task as an operation. Returns `None` if nothing has to be done.
 pub(in crate::cli) async fn submit(
     client: &AdminClient,
     task: Task,
@@ -100,21 +99,13 @@ impl Follow {
         client: &AdminClient,
         task: Task,
     ) -> Result<Report, Error> {
-        // The coordinator may change meanwhile, and the user need not have named the standby.
-        let mut client = client.clone();
-        let rows =
-            client.state().await?.instances.into_iter().filter(|instance| instance.row.shard.0 < 0);
-        for address in rows.flat_map(|instance| instance.row.addresses) {
-            if client.address.coordinator.split(',').all(|known| known != address) {
-                client.address.coordinator.extend([",", &address]);
-            }
-        }
-
+        let client = with_all_coordinators(client).await?;
         let id = submit(&client, task).await?;
         self.follow(&client, id).await
     }
 
-    /// Waits until an operation has its outcome, or makes no progress.
+    /// Waits until an operation has its outcome, or makes no progress. `None` stands for a task
+    /// with nothing to do.
     pub(in crate::cli) async fn follow(
         self,
         client: &AdminClient,
@@ -126,35 +117,14 @@ impl Follow {
             Some(id) => self.watch(client, id).await?,
         };
 
-        let id = operation.id;
         let mut page = replicas_page(client, &operation).await;
-        for warning in &operation.warnings {
-            page.remark("warnings", format!("warning: {warning}"));
-        }
-
-        for failure in &operation.failures {
-            page.remark("failed", failure);
-        }
-
-        match operation.outcome {
-            None => {
-                for wait in &operation.waits {
-                    page.remark("failed", format!("no progress: {}", wait.text));
-                }
-                let next =
-                    format!("operation {id} goes on; `outrigger operations` follows or cancels it");
-                page.remark("next", next);
-            }
-            Some(Outcome::Done) => {}
-            Some(outcome) => {
-                page.line(format!("operation {id}: {outcome}"));
-            }
-        }
+        add_outcome(&mut page, &operation);
 
         let is_good = self.no_wait || operation.outcome == Some(Outcome::Done);
         Ok(Report { operation, page, is_good })
     }
 
+    /// Polls an operation, and any that continues it, and returns the last state that was seen.
     async fn watch(
         self,
         client: &AdminClient,
@@ -166,55 +136,94 @@ impl Follow {
 
         let has_bar = !(client.json || self.no_progress || self.sequential);
         let bar = WaitProgress::new("waiting for the coordinator", has_bar);
-        let mut seen = BTreeSet::new();
-        let mut printed: Vec<String> = Vec::new();
-        let mut progressed = Instant::now();
-        let mut blocked_since = None;
+        let mut stall = StallDetector::new(Instant::now());
+        let mut printed_waits = Vec::new();
 
         loop {
-            let lost = || Error::Partial(format!("the catalog no longer has operation {id}"));
-            let found = list(client).await;
-            let found = found.and_then(|all| {
-                all.into_iter().find(|operation| operation.id == id).ok_or_else(lost)
-            });
-            let was_blocked_since = blocked_since.take();
-
-            if let Ok(operation) = &found {
-                match operation.outcome {
-                    Some(Outcome::ContinuedAs(next)) => id = next,
-                    Some(_) => return found,
-                    None => bar.set_percent(operation.percent(), step_text(operation)),
-                }
-
-                let waits = operation.waits.iter();
-                // A process that exits again and again returns to positions that it has had.
-                let position = waits.clone().map(|wait| wait.position).fold(0, u64::wrapping_add);
-                if seen.insert((id, operation.completed_steps, waits.len(), position)) {
-                    progressed = Instant::now();
-                }
-                if waits.len() > 0 && waits.clone().all(|wait| wait.is_blocked) {
-                    blocked_since = was_blocked_since.or(Some(Instant::now()));
-                }
-
-                if self.sequential {
-                    let latest: Vec<_> = waits.map(|wait| wait.text.clone()).collect();
-                    for line in latest.iter().filter(|line| !printed.contains(*line)) {
-                        print_error(format_args!("{line}"));
+            let answer = fetch(client, id).await;
+            match &answer {
+                Ok(operation) => {
+                    match operation.outcome {
+                        Some(Outcome::ContinuedAs(next)) => id = next,
+                        Some(_) => return answer,
+                        None => bar.set_percent(operation.percent(), step_text(operation)),
                     }
-                    printed = latest;
+
+                    stall.observe(Instant::now(), id, operation);
+                    if self.sequential {
+                        print_new_waits(operation, &mut printed_waits);
+                    }
                 }
+                // An error is waited out too, because another coordinator may be taking over.
+                Err(_) => stall.observe_error(),
             }
 
-            let is_blocked = blocked_since
-                .is_some_and(|since| since.max(progressed).elapsed() >= BLOCKED_TIMEOUT);
-
-            // An error is waited out too, because another coordinator may be taking over.
-            if is_blocked || progressed.elapsed() >= client.timeouts.stall() {
-                return found;
+            if stall.has_stalled(Instant::now(), client.timeouts.stall()) {
+                return answer;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns a client that also knows the standby. The standby may become the coordinator during an
+/// operation, and the user need not have named it.
+async fn with_all_coordinators(client: &AdminClient) -> Result<AdminClient, Error> {
+    let mut client = client.clone();
+    let instances = client.state().await?.instances;
+    let coordinators = instances.into_iter().filter(|instance| instance.row.shard == CATALOG);
+
+    for address in coordinators.flat_map(|instance| instance.row.addresses) {
+        if client.address.coordinator.split(',').all(|known| known != address) {
+            client.address.coordinator.extend([",", &address]);
+        }
+    }
+    Ok(client)
+}
+
+async fn fetch(client: &AdminClient, id: OperationId) -> Result<OperationState, Error> {
+    let operation = list(client).await?.into_iter().find(|operation| operation.id == id);
+    operation.ok_or_else(|| Error::Partial(format!("the catalog no longer has operation {id}")))
+}
+
+/// Prints the waits that are not among those of the previous answer, which `previous` holds.
+fn print_new_waits(operation: &OperationState, previous: &mut Vec<String>) {
+    let latest: Vec<_> = operation.waits.iter().map(|wait| wait.text.clone()).collect();
+    for line in latest.iter().filter(|line| !previous.contains(*line)) {
+        print_error(format_args!("{line}"));
+    }
+    *previous = latest;
+}
+
+/// Adds the warnings and failures of an operation, and how it has ended or what it waits for.
+fn add_outcome(page: &mut Page, operation: &OperationState) {
+    for warning in &operation.warnings {
+        page.remark("warnings", format!("warning: {warning}"));
+    }
+    for failure in &operation.failures {
+        page.remark("failed", failure);
+    }
+
+    let id = operation.id;
+    match operation.outcome {
+        None => {
+            for wait in &operation.waits {
+                page.remark("failed", format!("no progress: {}", wait.text));
+            }
+            let next =
+                format!("operation {id} goes on; `outrigger operations` follows or cancels it");
+            page.remark("next", next);
+        }
+        // Each command words its own success, in `Report::print`.
+        Some(Outcome::Done) => {}
+        Some(outcome) => {
+            page.line(format!("operation {id}: {outcome}"));
+        }
+    }
+}
+
+pub(super) fn outcome_text(operation: &OperationState) -> String {
+    operation.outcome.map_or("running".to_owned(), |outcome| outcome.to_string())
 }
 
 /// Returns a text such as `2 of 3, moving rows: 80 of 512 buckets of rows have moved`.
@@ -232,12 +241,14 @@ pub(super) fn step_text(operation: &OperationState) -> String {
 /// Lists the replicas that an operation has brought in sync.
 async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page {
     let mut page = Page::default();
-    let mut rows = Vec::new();
     if operation.replicas.is_empty() {
         return page;
     }
+
+    // The table is only a summary, so a failure to get it must not hide the outcome.
     let Ok(state) = client.state().await else { return page };
 
+    let mut rows = Vec::new();
     for result in &operation.replicas {
         let found =
             state.instances.iter().find(|instance| instance.row.instance == result.instance);
@@ -245,14 +256,14 @@ async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page
         let moved_bytes = streamed_bytes(&client.cluster, &state, &instance.row).await;
         rows.push(Row::new([
             instance.row.host.as_str().into(),
-            u64::from(instance.row.port()).into(),
-            u64::from(instance.dbid.0).into(),
-            Cell::Signed(instance.row.shard.0.into()),
+            instance.row.port().into(),
+            instance.dbid.into(),
+            instance.row.shard.into(),
             match result.mode {
                 RecoverMode::Auto => "incremental".into(),
                 RecoverMode::Full => "full".into(),
             },
-            moved_bytes.map_or(Cell::Missing("-"), Cell::from),
+            Cell::or_dash(moved_bytes),
         ]));
     }
 

@@ -1,6 +1,10 @@
 //! `outrigger operations`: lists, follows and cancels the operations that other commands submit.
+//!
+//! An operation, such as a recovery or an expansion, is recorded in the catalog and carried out by
+//! the coordinator. The command that has submitted it only watches, through [`Follow`].
 
 mod follow;
+mod stall;
 mod streamed_bytes;
 
 use clap::{Args, Subcommand};
@@ -50,37 +54,41 @@ enum Verb {
 impl Operations {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
-        let mut page = Page::default();
         let all = follow::list(client).await?;
-        let find = |id| {
-            let unknown = || Error::refused(format!("the catalog has no operation {id}"));
-            all.iter().find(|operation| operation.id == OperationId(id)).ok_or_else(unknown)
-        };
 
         match self.verb.unwrap_or(Verb::List) {
             Verb::List => {
+                let mut page = Page::default();
                 add_table(&mut page, UNTITLED, &all);
                 page.print(client.json)?;
+                Ok(Verdict::Good)
             }
             Verb::Follow { id } => {
-                // `follow` takes an option, because a submission with nothing to do has no id.
-                let id = Some(find(id)?.id);
-                return Follow::default().follow(client, id).await?.print(client, "done");
+                let operation = find(&all, id)?;
+                Follow::default().follow(client, Some(operation.id)).await?.print(client, "done")
             }
             Verb::Cancel { id, confirm } => {
-                let OperationState { id, title, .. } = find(id)?;
-                page.line(format!("plan: cancel operation {id} ({title})"));
-                page.line("replicas that it has created and not brought in sync are removed");
-                page.line(
-                    "so are the contents of an expansion, with anything written directly to them",
-                );
-                confirm.plan(&page, client, "Cancel it?").await?;
-                return cancel(client, *id).await;
+                let operation = find(&all, id)?;
+                confirm.plan(&cancellation_plan(operation), client, "Cancel it?").await?;
+                cancel(client, operation.id).await
             }
         }
-
-        Ok(Verdict::Good)
     }
+}
+
+fn find(all: &[OperationState], id: u64) -> Result<&OperationState, Error> {
+    all.iter()
+        .find(|operation| operation.id == OperationId(id))
+        .ok_or_else(|| Error::refused(format!("the catalog has no operation {id}")))
+}
+
+fn cancellation_plan(operation: &OperationState) -> Page {
+    let OperationState { id, title, .. } = operation;
+    let mut plan = Page::default();
+    plan.line(format!("plan: cancel operation {id} ({title})"));
+    plan.line("replicas that it has created and not brought in sync are removed");
+    plan.line("so are the contents of an expansion, with anything written directly to them");
+    plan
 }
 
 async fn cancel(client: &AdminClient, id: OperationId) -> Result<Verdict, Error> {
@@ -105,20 +113,22 @@ async fn cancel(client: &AdminClient, id: OperationId) -> Result<Verdict, Error>
 }
 
 pub(super) fn add_table(page: &mut Page, title: &str, all: &[OperationState]) {
-    let row = |operation: &OperationState| {
-        let step = match operation.outcome {
-            None => follow::step_text(operation),
-            Some(_) => operation.failures.join("; "),
-        };
-        Row::new([
-            operation.id.0.into(),
-            operation.title.as_str().into(),
-            operation.administrator.as_str().into(),
-            utc(operation.submitted_at).into(),
-            operation.outcome.map_or("running".to_owned(), |outcome| outcome.to_string()).into(),
-            step.into(),
-        ])
-        .bad_if(operation.outcome == Some(Outcome::Failed))
-    };
     page.rows("operations", title, COLUMNS, all.iter().map(row).collect());
+}
+
+fn row(operation: &OperationState) -> Row {
+    let step = match operation.outcome {
+        None => follow::step_text(operation),
+        Some(_) => operation.failures.join("; "),
+    };
+
+    Row::new([
+        operation.id.0.into(),
+        operation.title.as_str().into(),
+        operation.administrator.as_str().into(),
+        utc(operation.submitted_at).into(),
+        follow::outcome_text(operation).into(),
+        step.into(),
+    ])
+    .bad_if(operation.outcome == Some(Outcome::Failed))
 }

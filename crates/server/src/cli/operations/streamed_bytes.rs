@@ -22,6 +22,7 @@ pub(super) async fn streamed_bytes(
 ) -> Option<u64> {
     let shard = state.shards.iter().find(|shard| shard.shard == replica.shard)?;
     let primary = shard.replicas.iter().find(|replica| replica.instance == shard.primary)?;
+
     if replica.shard == CATALOG || primary.instance == replica.instance {
         return None;
     }
@@ -34,6 +35,8 @@ pub(super) async fn streamed_bytes(
         role: Role::Operator,
     };
     let joined = timeout(STATUS_TIMEOUT, last_join(client, &target)).await.ok()??;
+
+    // A primary remembers only its last join, which may be that of another mirror.
     (joined.replica == replica.instance).then_some(joined.wire_bytes)
 }
 
