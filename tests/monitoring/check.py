@@ -125,7 +125,7 @@ def a_primary_dies_and_cannot_start():
     shows("the page follows by itself", lambda: phone.text(PRIMARY_OF_CONTENT_2), "sdw1")
     shows("top follows", top.text, r"(?s)needs attention.*\n#2 +sdw1 .*single copy")
     shows("the page says since when, and what to type", lambda: phone.text("#problems"),
-          r"(?s)single copy is left of content 2.*Since\s+\d.*outrigger recover")
+          r"(?s)content 2 has only one copy.*Since\s+\d.*outrigger recover")
     alerts("ReplicaOut", "PrimaryChanged", "RolesSwitched", "ProcessUnhealthy")
     check_layout("failover")
     away.rename(data)

@@ -210,7 +210,8 @@ fn respond(
     } else {
         Response::error(
             StatusCode::MISDIRECTED_REQUEST,
-            "this host does not know itself by that name; add it to `metrics_hosts`",
+            "the request has a host name that this process does not know; add it to \
+             `metrics_hosts`",
         )
     }
 }

@@ -84,7 +84,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     assert_eq!(cluster.state().unwrap()["primaries"]["processes_found"], 2);
     assert_says(&finding(&cluster, "what", "host sdw3 does not answer")["where"], "dbid 4");
     assert_says(
-        &finding(&cluster, "effects", "single copy is left of contents 1, 2"),
+        &finding(&cluster, "effects", "contents 1 and 2 have only one copy"),
         "agents vote",
     );
     assert_says(&cluster.ask("recover -a --timeout 1").out, "the agent of sdw3");

@@ -40,7 +40,7 @@ pub(super) struct Catalog {
     /// Table to show
     #[arg(value_enum)]
     table: Table,
-    /// Show at most this many rows of history, the newest ones
+    /// Show only the newest N rows of the history
     #[arg(long, value_name = "N", default_value_t = 4096)]
     limit: u32,
     #[command(flatten)]

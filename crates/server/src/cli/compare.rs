@@ -31,7 +31,7 @@ const COMPARED: &[Label] = &[
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Compare only this content
+    /// Compare only this content (shard)
     #[arg(long = "content", value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     shard: Option<i32>,
     #[command(flatten)]

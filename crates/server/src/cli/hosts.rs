@@ -55,7 +55,8 @@ pub(super) async fn check_same_cluster(
     if is_same_cluster(client, state, named).await? {
         Ok(())
     } else {
-        Err(other_cluster(client, state, "none of the agents that were named answers for it"))
+        let reason = "none of the agents that you named has answered as one of its hosts";
+        Err(other_cluster(client, state, reason))
     }
 }
 
@@ -125,7 +126,7 @@ async fn identify_agent(client: RpcClient, addresses: Vec<String>) -> AgentIdent
 
 fn other_cluster(client: &AdminClient, state: &ClusterState, reason: &str) -> Error {
     Error::refused(format!(
-        "the coordinator at {} is that of cluster {}, but {reason}. Nothing was changed; if \
+        "the coordinator at {} belongs to cluster {}, but {reason}. Nothing was changed; if \
          you mean another cluster, name its coordinator with --coordinator",
         client.address.coordinator, state.cluster
     ))

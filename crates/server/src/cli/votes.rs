@@ -1,7 +1,7 @@
 //! `outrigger votes`: the agents that decide which process is the coordinator.
 //!
-//! `--give` and `--take` only record a wish in the catalog. The coordinator then changes the list of
-//! voters, which needs a majority of them, so the command waits until the list has followed.
+//! `--give` and `--take` only record a wish in the catalog. The coordinator then changes the list
+//! of voters, which needs a majority of them, so the command waits until the list has followed.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ pub(super) const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
 
 #[derive(Debug, Args)]
 pub(super) struct Votes {
-    /// Give these hosts a vote, which stays there also while they are down
+    /// Give each of these hosts a vote, which it keeps even while it is down
     #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
     give: Vec<String>,
-    /// Take the votes of these hosts, until they are given again
+    /// Take the votes away from these hosts, until --give returns them
     #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
     take: Vec<String>,
     #[command(flatten)]
@@ -108,6 +108,6 @@ pub(super) const fn status_text(status: VoteStatus) -> &'static str {
     match status {
         VoteStatus::Voting => "votes",
         VoteStatus::Unreachable => "its agent is not connected",
-        VoteStatus::Lost => "its agent has lost the vote",
+        VoteStatus::Lost => "its agent has lost its vote, or cannot write it",
     }
 }

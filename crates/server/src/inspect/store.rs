@@ -18,7 +18,8 @@ use crate::output::{Lines, print_error};
 use crate::scratch::scratch_dir;
 use crate::{Error, Verdict};
 
-const OTHER_PROGRAM: &str = "if an embedder's program has written it, only that can read it";
+const OTHER_PROGRAM: &str =
+    "if an embedder's program has written it, only that program can read it";
 
 #[derive(Clone, Copy)]
 pub(crate) struct StoreDumpOptions {
@@ -160,7 +161,9 @@ fn check_log(log: &Path, disk: &mut PlainDisk) -> Result<(), Error> {
     let damage =
         report.findings.first().map(|finding| format!("at LSN {}: {}", finding.lsn, finding.cause));
     match damage.or_else(|| report.tail?.suspicion) {
-        Some(cause) => Err(Error::path(log, cause, "`outrigger wal salvage` reads past damage")),
+        Some(cause) => {
+            Err(Error::path(log, cause, "`outrigger wal salvage` can read past the damage"))
+        }
         None => Ok(()),
     }
 }

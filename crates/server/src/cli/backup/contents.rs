@@ -130,7 +130,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     let missing = unarchived_shards(&verification.sound, &expected);
     verification.findings.extend(missing.iter().map(|shard| ArchiveError::Corrupt {
         object: format!("content {shard}"),
-        cause: "is in the cluster, and not in the archive".to_owned(),
+        cause: "is in the cluster, but not in the archive".to_owned(),
     }));
 
     let Verification { findings, sound, .. } = &verification;
@@ -234,8 +234,8 @@ pub(super) fn snapshot(source: &Source, accepts_losses: bool) -> Result<(), Erro
     source.change(ArchiveChange::RequestSnapshots)?;
     while Inventory::read(&archive)?.shards().any(|shard| shard.wants_snapshot) {
         if began.elapsed() >= source.client.timeouts.stall() {
-            let text = "the snapshots are requested, and not complete yet; \
-                        `outrigger backup list` counts them";
+            let text = "the snapshots were requested, but are not complete yet; `outrigger backup \
+                        list` shows how many each content has";
             return Err(Error::Partial(text.to_owned()));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -51,7 +51,7 @@ pub(super) enum Backup {
     },
     /// Read every object; exit code 1 if one is corrupt or missing
     Verify {
-        /// Also restore every snapshot below TMPDIR, replay the log, and compare with the next one
+        /// Also restore each snapshot in TMPDIR, replay the log, and compare with the next snapshot
         #[arg(long)]
         deep: bool,
         #[command(flatten)]
@@ -59,7 +59,7 @@ pub(super) enum Backup {
     },
     /// Upload the whole state again, so that later moments need no older object
     Snapshot {
-        /// Then stop reporting the objects and moments that are known to be lost
+        /// Afterwards, stop reporting the objects and moments that are known to be lost
         #[arg(long)]
         accept_losses: bool,
         #[command(flatten)]
@@ -78,7 +78,7 @@ pub(super) enum Backup {
     },
     /// Print the rows that a content had, as `kv load` reads them: key, tab, value
     Export {
-        /// Number of the content [default: all, one after the other]
+        /// Export only this content (shard) [default: all, one after the other]
         #[arg(long = "content", value_name = "N")]
         shard: Option<i32>,
         #[command(flatten)]
@@ -87,14 +87,14 @@ pub(super) enum Backup {
     /// Make a second site independent, so that it accepts writes
     #[command(name = "promote-site", visible_alias = "promote")]
     Promote(second_site::Promote),
-    /// Have a second site read the archive of its source at another URL, or with another key
+    /// Change the URL or the key with which a second site reads its source's archive
     Follow(second_site::Follow),
 }
 
 /// The archive of a command.
 #[derive(Debug, Args)]
 pub(super) struct Source {
-    /// Open this archive from here [default: the cluster's, through its coordinator]
+    /// Open the archive at this URL directly [default: the cluster's, through its coordinator]
     #[arg(long, value_name = "URL")]
     from: Option<String>,
     /// The key of an encrypted archive
@@ -147,10 +147,12 @@ impl Source {
         let report = build_runtime()?.block_on(settings::report(&self.client));
         let cause = match report.map(|report| report.settings.location) {
             Ok(Some(location)) => return Ok(location.url),
-            Ok(None) => "give the URL of an archive, because the cluster writes none; \
+            Ok(None) => "the cluster has no archive, so give the URL of one; \
                          `outrigger backup configure --archive URL` starts one"
                 .to_owned(),
-            Err(error) => format!("give the URL of the archive, or reach its cluster: {error}"),
+            Err(error) => format!(
+                "give the URL of the archive, because the cluster cannot be asked for it: {error}"
+            ),
         };
         Err(Error::Option { option: "--from", cause })
     }
@@ -167,7 +169,7 @@ impl Source {
 
 fn not_key_value() -> Error {
     Error::refused(
-        "an embedder's program has written this archive, and only that can read its state",
+        "an embedder's program has written this archive, and only that program can read its state",
     )
 }
 

@@ -69,8 +69,8 @@ impl PastState {
             ));
         } else if matches!(self.to, Target::Time(time) if plan.time < time) {
             print_error(format_args!(
-                "warning: rows were moving, so this state is EARLIER than the target; it has every \
-                 commit before {}",
+                "warning: an expansion was moving rows, so this state is EARLIER than the target; \
+                 it has every commit before {}",
                 plan.time
             ));
         }

@@ -29,9 +29,9 @@ use crate::wait_progress::WaitProgress;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Follow {
-    /// The archive
+    /// URL of the source's archive
     url: String,
-    /// Its key, at this path on every host
+    /// Key of that archive, at this path on every host
     #[arg(long, value_name = "FILE", value_parser = super::absolute)]
     key_file: Option<PathBuf>,
     #[command(flatten)]
@@ -145,7 +145,7 @@ impl Promotion<'_> {
             let until =
                 report.followed_until().map_or("unknown".to_owned(), |time| time.to_string());
             plan.line(format!(
-                "the rest of the archive is not read; the last moment here is {until}"
+                "the rest of the archive is not read; the last moment that this site has is {until}"
             ));
         } else if let Some(obstacle) = &self.obstacle {
             plan.line(format!("the archive is read only in part: {obstacle}"));
@@ -153,7 +153,8 @@ impl Promotion<'_> {
 
         match self.source_stopped_at() {
             Some(time) => plan.line(format!(
-                "the source stopped at {time}; nothing is lost unless it was started since"
+                "the source stopped at {time}; nothing is lost unless it has been started again \
+                 since"
             )),
             None => plan.line(
                 "the last commits of the source may be lost, and later ones never arrive here",
@@ -247,8 +248,8 @@ async fn wait_promoted(client: &AdminClient) -> Result<Time, Error> {
                 .follow_failure()
                 .map_or("a primary does not answer", |failure| &failure.cause);
             return Err(Error::Partial(format!(
-                "the promotion has begun, and waits: {cause}. Repeat the command, if need be with \
-                 --force"
+                "the promotion has begun, but cannot finish: {cause}. Repeat the command, with \
+                 --force if necessary"
             )));
         }
         sleep(POLL_INTERVAL).await;
@@ -268,7 +269,7 @@ async fn change(
 }
 
 fn needs_force(cause: impl std::fmt::Display) -> Error {
-    Error::refused(format!("{cause}. --force promotes all the same, and may lose commits"))
+    Error::refused(format!("{cause}. --force promotes this site anyway, and may lose commits"))
 }
 
 /// Returns the source's signs of life, or why the coordinator cannot read them.

@@ -24,16 +24,16 @@ pub(in crate::cli) struct Configure {
     /// Encrypt with the key at this path on every host; it stays when the URL changes
     #[arg(long, value_name = "FILE", value_parser = super::absolute)]
     key_file: Option<PathBuf>,
-    /// Pause between two uploads of log [at first: 5s]
+    /// How often the log is uploaded [initially: 5s]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     interval: Option<Duration>,
-    /// How far back any moment can be restored [at first: 14d]
+    /// How far back any moment can be restored [initially: 14d]
     #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
     keep: Option<Duration>,
-    /// Snapshots that stay, however old they are [at first: 2]
+    /// Number of snapshots to keep, however old they are [initially: 2]
     #[arg(long, value_name = "N")]
     keep_snapshots: Option<usize>,
-    /// Pause between two readings of every object by the coordinator [at first: 7d]
+    /// How often the coordinator reads back every object [initially: 7d]
     #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
     verify_interval: Option<Duration>,
     /// Stop archiving; the archive stays as it is

@@ -1,7 +1,7 @@
 //! The cluster at a glance. `top` and the status page only lay it out.
 //!
-//! An [`Overview`] is serialised as it is, for `top --json` and for `status.js`, so the names of its
-//! fields are an interface.
+//! An [`Overview`] is serialised as it is, for `top --json` and for `status.js`, so the names of
+//! its fields are an interface.
 
 use std::num::NonZeroU64;
 use std::time::SystemTime;
@@ -196,8 +196,8 @@ fn operation(operation: &OperationState) -> Operation {
     Operation { id: id.0, administrator, title, step, percent: operation.percent() }
 }
 
-/// Returns the time and the text of an event. The rows in WarehousePG's wording are left out, because
-/// the history also has their events in plain words. `outrigger catalog` shows both.
+/// Returns the time and the text of an event. The rows in WarehousePG's wording are left out,
+/// because the history also has their events in plain words. `outrigger catalog` shows both.
 fn event(entry: &HistoryEntry) -> Option<[String; 2]> {
     let mut text = entry.description.replace("contentid", "content");
     if let Some(dbid) = entry.dbid

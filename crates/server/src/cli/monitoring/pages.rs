@@ -68,8 +68,9 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
     let pages = Arc::new(Pages { names, page: Box::new(move |path| page.page(path)) });
 
     for address in listen {
-        let address = page_address(address, port_offset)
-            .ok_or_else(|| format!("{address} plus `metrics_port_offset` is no port; lower it"))?;
+        let address = page_address(address, port_offset).ok_or_else(|| {
+            format!("{address} plus `metrics_port_offset` is not a valid port; lower the offset")
+        })?;
         runtime.spawn(serve_on(address, transport.clone(), Arc::clone(&pages)));
     }
 
@@ -92,8 +93,8 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
                 logged = Some(error.kind());
                 tracing::error!(
                     %address, %error,
-                    "cannot serve the pages of `metrics_port_offset`; remove the cause, or choose \
-                     another offset and restart this process"
+                    "cannot serve metrics and health; remove the cause, or choose another \
+                     `metrics_port_offset` and restart this process"
                 );
             }
             // The same error has been logged before.

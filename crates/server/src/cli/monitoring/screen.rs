@@ -107,7 +107,7 @@ impl Screen {
             }
             (Some((at, _)), Some(_)) => {
                 let age = now.duration_since(*at).as_secs();
-                (Level::Critical, SILENT, format!("the tables are {age} s old"))
+                (Level::Critical, SILENT, format!("the tables below are {age} s old"))
             }
             (None, Some(_)) => (Level::Critical, SILENT, String::new()),
             (None, None) => (Level::Ok, "Asking the coordinator", String::new()),

@@ -168,7 +168,7 @@ function hostMap({ hosts, replicas, mirroring }) {
   };
   const map = (items) => element("div", { class: "map" }, items.map(host));
   const [shown, healthy] = foldHealthy(hosts, MAX_LISTED_HOSTS);
-  const legend = "Each content has the colour of its home host.";
+  const legend = "A content (shard) has the colour of its preferred primary's host.";
   const note = mirroring ? `Mirroring: ${mirroring}. ${legend}` : legend;
   return card("hosts", "Hosts", note, map(shown),
     fold(`${healthy.length} healthy hosts`, healthy, map(healthy)));
@@ -275,7 +275,7 @@ function showStandby({ name, standby, coordinator, coordinator_page, is_heard })
     where: coordinator,
     why: "the coordinator or its host is down, or this standby is cut off from it",
     effects: ["without a coordinator, no mirror takes over, and no request is routed"],
-    next: "`outrigger state` tells which; if the coordinator's host is lost: " +
+    next: "`outrigger state` shows which; if the coordinator's host is lost: " +
       `\`outrigger standby activate --standby ${standby}\``,
   };
   setChildren(main, [problems({ level: "critical", findings: [finding] })]);

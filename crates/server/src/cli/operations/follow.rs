@@ -131,7 +131,9 @@ impl Follow {
         mut id: OperationId,
     ) -> Result<OperationState, Error> {
         if !client.json {
-            print_line(format_args!("following operation {id}; it goes on if you interrupt this"))?;
+            print_line(format_args!(
+                "following operation {id}; it continues even if you interrupt this command"
+            ))?;
         }
 
         let has_bar = !(client.json || self.no_progress || self.sequential);
@@ -267,7 +269,7 @@ async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page
         ]));
     }
 
-    page.rows("recovered", "Instances that have come in sync:", REPLICAS, rows);
+    page.rows("recovered", "Instances that are now in sync:", REPLICAS, rows);
     for warning in state.consistency_warnings {
         page.remark(
             "consistency_warnings",

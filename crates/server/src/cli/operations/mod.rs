@@ -37,12 +37,12 @@ pub(super) struct Operations {
 enum Verb {
     /// List the running and the latest finished operations [default]
     List,
-    /// Show the progress of an operation until it has an outcome
+    /// Show the progress of an operation until it finishes
     Follow {
         /// Number of the operation
         id: u64,
     },
-    /// End an operation before its next step
+    /// Stop an operation before its next step
     Cancel {
         /// Number of the operation
         id: u64,
@@ -86,8 +86,10 @@ fn cancellation_plan(operation: &OperationState) -> Page {
     let OperationState { id, title, .. } = operation;
     let mut plan = Page::default();
     plan.line(format!("plan: cancel operation {id} ({title})"));
-    plan.line("replicas that it has created and not brought in sync are removed");
-    plan.line("so are the contents of an expansion, with anything written directly to them");
+    plan.line("replicas that it has created are removed, unless they are in sync already");
+    plan.line(
+        "the new contents of an expansion are removed, with anything written directly to them",
+    );
     plan
 }
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// agent that was just started to connect, and for the coordinator to try another way of recovery.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How far an operation has come. Two of them only show whether it has moved, not in what direction.
+/// How far an operation has come. Comparing two positions shows only whether it has moved.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     operation: OperationId,

@@ -90,7 +90,7 @@ fn age(report: &ArchiveReport, moment: Option<Time>) -> Cell {
 
 fn last_error(failure: Option<&Failure>) -> Cell {
     let Some(failure) = failure else { return Cell::Missing("none") };
-    let began = if failure.is_over { "over; it began at" } else { "since" };
+    let began = if failure.is_over { "resolved; it began at" } else { "since" };
     format!("{began} {}: {}", failure.since, failure.cause).into()
 }
 
@@ -121,7 +121,7 @@ fn loss_problem(report: &ArchiveReport) -> Option<Problem> {
     let location = report.settings.location.as_ref()?;
     let loss = report.verification.loss.as_ref()?;
     Some(Problem {
-        what: "the archive has lost objects, and moments with them",
+        what: "the archive has lost objects, so some moments cannot be restored",
         url: location.url.clone(),
         since: loss.since,
         reason: loss.cause.clone(),
@@ -145,8 +145,8 @@ fn upload_problem(report: &ArchiveReport) -> Option<Problem> {
         url: location.url.clone(),
         since,
         reason: reason.to_owned(),
-        next: "remove the cause, and the archive catches up; or \
-               `outrigger backup configure --archive NEW_URL`",
+        next: "remove the cause, and the archive catches up; or start another one with `outrigger \
+               backup configure --archive NEW_URL`",
     })
 }
 

@@ -35,7 +35,8 @@ pub(super) fn expiring(place: &str, expiry: &Expiry, now: SystemTime) -> Option<
             "run `outrigger cert DIR --{kind} {name}`, and copy DIR/{kind}-{name} over the \
              old files"
         ),
-        None => "create another authority with `outrigger cert NEWDIR`, and change to it".into(),
+        None => "create a new certificate authority with `outrigger cert NEWDIR`, and switch to it"
+            .into(),
     };
     let next = format!("{renewal}; nothing needs a restart");
 
@@ -104,7 +105,8 @@ fn different_lists(lists: &BTreeMap<Revocations, Vec<&str>>) -> Option<Finding> 
         .iter()
         .map(|(revocations, hosts)| format!("{} on {}", revocations.count, list(hosts.iter())))
         .collect();
-    let why = format!("revoked certificates: {}", counts.join("; "));
+    let why =
+        format!("the lists have these numbers of revoked certificates: {}", counts.join("; "));
 
     let next = "copy the authority's newest revoked.pem into the certificate directory of every \
                 host; nothing needs a restart";

@@ -56,7 +56,7 @@ pub(super) async fn findings(client: &RpcClient, state: &ClusterState) -> Vec<Fi
 
 fn describe(place: &str, range: UnrepairedRange) -> Finding {
     let writes = if range.is_lost_everywhere { "refused" } else { "accepted" };
-    let what = format!("corrupt log could not be repaired, and writes are {writes}");
+    let what = format!("corrupt log data could not be repaired, and writes are {writes}");
     let next = "`outrigger wal salvage DATADIR` on that host shows what is readable";
     let place = format!("{place}, LSN {} to {}", range.from, range.to);
     Finding::new(what, place, range.cause, next)

@@ -121,7 +121,7 @@ fn add_contents(page: &mut Page, mut pairs: Vec<Pair<'_>>) {
     if omitted == 0 || !pairs.is_empty() {
         let columns = shown_columns(SHARDS, &pairs);
         let rows = pairs.iter().map(|pair| content_row(pair, columns)).collect();
-        page.rows("summary", "Contents and their acting primary", columns, rows);
+        page.rows("summary", "Contents (shards) and their acting primaries", columns, rows);
     }
     if omitted > 0 {
         page.line(format!(

@@ -48,7 +48,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, Args)]
 #[group(multiple = false)]
 struct ViewFlags {
-    /// Counts, and the acting primary of each content (the default)
+    /// Counts, and the acting primary of each content, or shard (the default)
     #[arg(short = 'b')]
     brief: bool,
     /// Details of each segment; exit code 1 if there is a problem
@@ -180,8 +180,8 @@ impl State {
     async fn warn_of_other_cluster(&self, state: &ClusterState) -> Result<(), Error> {
         if !is_same_cluster(&self.client, state, &self.client.address.agents()).await? {
             let warning = format!(
-                "warning: none of the agents that were named answers for cluster {}, which is \
-                 shown here",
+                "warning: this is cluster {}, but none of the agents that you named has answered \
+                 as one of its hosts",
                 state.cluster
             );
             print_error(format_args!("{}", wrap(&warning, 0, terminal_width(&std::io::stderr()))));

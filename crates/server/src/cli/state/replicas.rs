@@ -362,7 +362,7 @@ impl ReplicaEntry<'_> {
         self.is_member() && self.is_alive() && !self.is_unlinked()
     }
 
-    /// Returns whether this is a mirror that answers the coordinator, but does not hear its primary.
+    /// Returns whether this mirror answers the coordinator, but does not hear its primary.
     pub(in crate::cli) fn is_unlinked(&self) -> bool {
         self.condition() == InstanceCondition::Unlinked
     }

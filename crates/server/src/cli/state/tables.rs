@@ -1,8 +1,8 @@
 //! `outrigger state -m -c -Q -p`: mirrors, pairs, the catalog's status, and ports.
 //!
 //! The titles and words are those of WarehousePG's `gpstate`, so that its administrators and their
-//! scripts recognise them. Like `gpstate`, `-m` and `-c` list an instance by the role that it should
-//! have, and say if it acts in the other one.
+//! scripts recognise them. Like `gpstate`, `-m` and `-c` list an instance by the role that it
+//! should have, and say if it acts in the other one.
 
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::Mirroring;

@@ -15,7 +15,7 @@ use crate::cli::state::replicas::{Pair, ReplicaEntry};
 use crate::cli::votes::status_text;
 
 const KEEP_AND_REBUILD: &str =
-    "move its data directory aside and keep it, then `outrigger recover -F`";
+    "move that replica's data directory aside and keep it, then `outrigger recover -F`";
 
 impl Evidence<'_> {
     /// Reports a replica whose log contradicts what the catalog has recorded.
@@ -25,13 +25,13 @@ impl Evidence<'_> {
             // only recorded in the history.
             ConsistencyWarningKind::NotCompared => return None,
             ConsistencyWarningKind::BelowFloor => {
-                ("a replica lacks commits", "bring the host of the other replica back")
+                ("a replica lacks commits", "start the host that has the content's other replica")
             }
             ConsistencyWarningKind::HasLostCommits => {
-                ("acknowledged rows are not served", KEEP_AND_REBUILD)
+                ("a replica has acknowledged writes that its primary lacks", KEEP_AND_REBUILD)
             }
             ConsistencyWarningKind::EpochConflict => {
-                ("two primaries have served", KEEP_AND_REBUILD)
+                ("two primaries have served in the same epoch", KEEP_AND_REBUILD)
             }
             ConsistencyWarningKind::AheadOfCatalog => (
                 "this coordinator is out of date",
@@ -58,7 +58,7 @@ impl Evidence<'_> {
         let silent = self.state.hosts.iter().filter(|host| !host.agent_connected);
         let silent: Vec<_> = silent.map(|host| host.host.name.as_str()).collect();
 
-        let what = "no majority of the votes is left";
+        let what = "too few agents can vote to form a majority";
         let next = format!(
             "start the missing agents; if their hosts are off for good: `outrigger standby \
              activate --lost {}`",
@@ -74,7 +74,9 @@ impl Evidence<'_> {
             VoteStatus::Voting => return None,
             // The finding about the host has the missing vote among its effects.
             _ if self.lacks_agent(host) => return None,
-            VoteStatus::Lost => "it gets a new one; if not, its agent's log says why".to_owned(),
+            VoteStatus::Lost => {
+                "wait for the agent to get a new vote; if it does not, its log says why".to_owned()
+            }
             VoteStatus::Unreachable => {
                 format!("start its agent, or `outrigger votes --take {host}`")
             }
@@ -108,7 +110,7 @@ impl Evidence<'_> {
                 ("its forced recovery was interrupted".to_owned(), REPEAT_FORCED_RECOVERY)
             }
             ClusterRunState::Creating if !self.state.instances.is_empty() => {
-                ("its creation is not complete".to_owned(), "`outrigger init FILE.toml`")
+                ("`outrigger init` has not finished".to_owned(), "`outrigger init FILE.toml`")
             }
             ClusterRunState::Stopped => {
                 ("an administrator stopped it".to_owned(), "`outrigger start`")

@@ -106,7 +106,7 @@ impl Evidence<'_> {
         let taken_over =
             affected.into_iter().filter(|pair| pair.is_served_by_mirror() && pair.is_available());
         if let Some(contents) = contents(taken_over) {
-            let back = "once in sync, `outrigger recover -r` switches back";
+            let back = "once the replicas are in sync again, `outrigger recover -r` switches back";
             effects.push(format!("mirrors have taken over {contents}; {back}"));
         }
 

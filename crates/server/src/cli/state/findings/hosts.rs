@@ -30,7 +30,7 @@ impl Evidence<'_> {
     fn fenced_host(&self, host: &HostState) -> Finding {
         let name = &host.host.name;
         let what = format!("host {name} is fenced");
-        let why = "a forced recovery has not finished, so it runs nothing";
+        let why = "its agent runs no instances, because a forced recovery has not finished";
 
         let effects = self.effects(&self.replicas_on(name));
         Finding { effects, ..Finding::new(what, place(host), why, REPEAT_FORCED_RECOVERY) }
@@ -39,7 +39,7 @@ impl Evidence<'_> {
     fn returned_host(&self, host: &HostState) -> Finding {
         let name = &host.host.name;
         let what = format!("host {name} has returned");
-        let why = "it was named as lost when this generation was started, so it runs nothing";
+        let why = "its agent runs no instances, because a forced recovery named it as lost";
 
         let effects = self.effects(&self.replicas_on(name));
         Finding { effects, ..Finding::new(what, place(host), why, "`outrigger recover`") }
@@ -123,7 +123,7 @@ impl Evidence<'_> {
         let subject = Subject::Network(affected.first()?.dbid);
         let silent = list(affected.iter().flat_map(|instance| &instance.unreachable_addresses));
 
-        let what = format!("host {host} is reachable on some of its paths only");
+        let what = format!("host {host} answers at only some of its addresses");
         let place = list(affected.iter().map(|instance| instance.label()));
         let why = format!("no answer from {silent}");
         let next = "check that network, and open these ports for TCP and UDP";
@@ -188,8 +188,8 @@ impl Evidence<'_> {
 
 fn refusing_agent(host: &HostState) -> Option<Finding> {
     let why = host.refusal.as_ref()?;
-    let next = "if a newer coordinator exists, use that one; otherwise move agent-0 and agent-1 out \
-                of the agent's directory, and `systemctl reload outrigger-agent`";
+    let next = "if a newer coordinator exists, use that one; otherwise move agent-0 and agent-1 \
+                out of the agent's directory, and `systemctl reload outrigger-agent`";
     Some(Finding::new("an agent refuses this coordinator", place(host), why, next))
 }
 

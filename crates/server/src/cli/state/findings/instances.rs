@@ -46,7 +46,9 @@ impl Evidence<'_> {
         let places: Vec<_> = replicas.iter().map(|replica| replica.place()).collect();
         let what = match replicas.len() {
             1 => finding.what,
-            count => format!("{}; the same holds for {} more", finding.what, count - 1),
+            count => {
+                format!("{}, and the same is true of {} more on that host", finding.what, count - 1)
+            }
         };
         Finding { what, place: places.join("; "), effects: self.effects(&replicas), ..finding }
     }
@@ -111,7 +113,7 @@ impl Evidence<'_> {
 
         let replace = "`outrigger standby remove`, then `outrigger standby init --host HOST`";
         if replica.pid().is_some() {
-            format!("`outrigger recover`; if it stays out: {replace}")
+            format!("`outrigger recover`; if it does not get back in sync: {replace}")
         } else {
             format!("{first}`outrigger start`; or {replace}")
         }
@@ -141,15 +143,15 @@ pub(super) fn store_fault(instance: &InstanceState) -> Option<Finding> {
     let fault = instance.store_fault?;
     let what = format!("the store of dbid {} cannot {}", instance.dbid, fault.call);
     let why = match fault.call {
-        StoreCall::Verify if fault.calls_for_switchover => "they are corrupt",
+        StoreCall::Verify if fault.calls_for_switchover => "its files are corrupt",
         StoreCall::Apply => "its disk is full",
-        _ => "its log and its `/health` have the error",
+        _ => "see the instance's log or its `/health` page for the error",
     };
 
     let next = if fault.calls_for_switchover {
-        "a sound mirror in sync takes over by itself, and `outrigger recover` then rebuilds this \
-         replica; if no replica is sound, all keep their files: restore a backup, or repair one \
-         store and delete its `outrigger-damaged`"
+        "an intact mirror that is in sync takes over by itself, and `outrigger recover` then \
+         rebuilds this replica; if every replica is damaged, all keep their files: restore a \
+         backup, or repair one store and delete its file `outrigger-damaged`"
     } else {
         "remove the cause; the instance tries again by itself"
     };

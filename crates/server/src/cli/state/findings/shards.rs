@@ -16,8 +16,8 @@ impl Evidence<'_> {
             // A double fault has two causes, and a remedy that neither of them has alone.
             let last = format!("`outrigger promote --content {shard} --accept-data-loss`");
             let next = format!(
-                "`outrigger recover`; only if no in-sync replica will return: {last}; if no \
-                 replica at all will: `outrigger standby activate --lost [HOST,...] --dry-run`"
+                "`outrigger recover`; only if no in-sync replica will ever return: {last}; if all \
+                 its replicas are lost: `outrigger standby activate --lost [HOST,...] --dry-run`"
             );
             ("serves no requests", next)
         } else if !pair.is_complete() {
@@ -70,11 +70,12 @@ impl Evidence<'_> {
         let readiness = replica.readiness();
         if readiness.is_held_by_old_store() {
             let has_mirrors = self.data_pairs().any(|pair| pair.replicas.len() > 1);
-            return if has_mirrors {
-                "end that work, or let `outrigger recover` restart the instance".to_owned()
+            let restart = if has_mirrors {
+                "let `outrigger recover` restart the instance"
             } else {
-                "end that work, or run `outrigger restart`".to_owned()
+                "run `outrigger restart`"
             };
+            return format!("end the work that uses the old store, or {restart}");
         }
 
         let host = replica.host();
@@ -82,7 +83,7 @@ impl Evidence<'_> {
             Some(WaitReason::Repair) => {
                 format!("`outrigger wal salvage DATADIR` on {host} shows what is readable")
             }
-            Some(WaitReason::Shortage) => format!("free some space or descriptors on {host}"),
+            Some(WaitReason::Shortage) => format!("free disk space or file descriptors on {host}"),
             _ => format!("{WAIT}; if it lasts, see the instance's log on {host}"),
         }
     }
@@ -98,7 +99,7 @@ impl Evidence<'_> {
         let subject = Subject::Roles(switched.first()?.shard);
         let contents = contents(switched.iter().copied())?;
 
-        let what = format!("primary and mirror of {contents} have switched roles");
+        let what = format!("the primary and the mirror of {contents} have switched roles");
         let place = list(switched.into_iter().filter_map(Pair::primary).map(ReplicaEntry::label));
         let why = "see `outrigger catalog gp_configuration_history`";
         Some(self.with_incident(&subject, Finding::new(what, place, why, "`outrigger recover -r`")))

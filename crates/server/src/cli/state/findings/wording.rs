@@ -13,19 +13,25 @@ const MAX_LISTED: usize = 32;
 pub(super) const WAIT: &str = "wait, then `outrigger state -e`";
 pub(super) const REPEAT_FORCED_RECOVERY: &str =
     "repeat `outrigger standby activate --lost`, with the same hosts";
-pub(super) const ONE_DISK: &str = "to go on with one disk: `outrigger config --set min_in_sync=1`";
+pub(super) const ONE_DISK: &str =
+    "to accept writes with a single copy: `outrigger config --set min_in_sync=1`";
 
 /// Says which of these shards have only one copy left; `None` if there is no such shard.
 pub(super) fn single_copies<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {
-    let contents = contents(pairs.filter(|pair| pair.has_single_copy_left()))?;
-    Some(format!("a single copy is left of {contents}"))
+    let shards: Vec<_> = pairs.filter(|pair| pair.has_single_copy_left()).collect();
+    let verb = if shards.len() == 1 { "has" } else { "have" };
+    Some(format!("{} {verb} only one copy", contents(shards.into_iter())?))
 }
 
-/// Returns `content 1` or `contents 1, 2`; `None` for no pairs.
+/// Returns `content 1` or `contents 1, 2 and 3`; `None` for no pairs.
 pub(super) fn contents<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {
     match &pairs.map(|pair| pair.shard).collect::<Vec<_>>()[..] {
         [] => None,
         [shard] => Some(format!("content {shard}")),
+        [others @ .., last] if others.len() <= MAX_LISTED => {
+            Some(format!("contents {} and {last}", list(others.iter())))
+        }
+        // This list ends with "and N more".
         shards => Some(format!("contents {}", list(shards.iter()))),
     }
 }

@@ -48,10 +48,15 @@ fn a_lost_host_is_one_finding_with_its_effects() {
         with_replica(&mut state, dbid, |replica| replica.is_reachable = false);
     }
     let Assessment { verdict, findings, .. } = assess(&state);
-    assert_eq!(verdict, "Cluster sales needs attention: a single copy is left of contents 0, 1");
+    assert_eq!(verdict, "Cluster sales needs attention: contents 0 and 1 have only one copy");
     let [host] = &findings[..] else { panic!("{findings:#?}") };
     assert_eq!(host.what, "host sdw2 does not answer");
-    let effects = ["left of contents 0, 1", "taken over content 1", "no standby", "agents vote"];
+    let effects = [
+        "contents 0 and 1 have only one copy",
+        "taken over content 1",
+        "no standby",
+        "agents vote",
+    ];
     assert_eq!(host.effects.len(), effects.len());
     assert!(host.effects.iter().zip(effects).all(|(found, it)| found.contains(it)), "{host:#?}");
 
@@ -88,7 +93,8 @@ fn a_broken_link_is_named_with_both_hosts() {
     instance(&mut kept, 5).condition = InstanceCondition::Unlinked;
     kept.shards[2].condition = ShardCondition::BelowMinInSync;
 
-    for (state, effect) in [(out_of_sync, "a single copy"), (kept, "takes no writes")] {
+    for (state, effect) in [(out_of_sync, "content 0 has only one copy"), (kept, "takes no writes")]
+    {
         let found = assess(&state);
         let [link] = &found.findings[..] else { panic!("{found:#?}") };
         assert_eq!(link.what, "the link from a primary on sdw2 to its mirror on sdw1 is broken");
