@@ -1,12 +1,14 @@
 //! The agents of all hosts: the specifications they get, and the statuses they report.
 //!
+//! An agent runs the instances of one host. The coordinator sends it a *specification* for each,
+//! which says where it is and what state it should be in, and the agent reports their processes.
+//! [`super::instance_specs`] derives the specifications from the catalog.
+//!
 //! # Guarantees
 //! - Specifications are sent again until the agent accepts them, and after each new connection.
 //! - An agent that follows a newer coordinator refuses them, which raises an alarm.
 //! - A host that is out of reach counts as running its instances for a limited time, so that a
 //!   shutdown does not miss them.
-//!
-//! [`super::instance_specs`] derives the specifications from the catalog.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +32,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The specifications for each host.
-pub(super) type HostSpecs = Vec<(String, BTreeMap<Dbid, InstanceSpec>)>;
+pub(super) type HostSpecs = BTreeMap<String, BTreeMap<Dbid, InstanceSpec>>;
 
 /// The agent of a host.
 #[derive(Debug, Default)]
@@ -46,7 +48,8 @@ struct Agent {
     last_refusal: Option<String>,
     /// Whether it has refused something since it last accepted specifications.
     is_refusing: bool,
-    /// Whether it has refused because this generation was started without it.
+    /// Whether it has returned after a forced recovery that left it out, and waits to be
+    /// readmitted.
     has_returned: bool,
     /// Whether it has refused because it is fenced for a later generation.
     is_fenced: bool,
@@ -72,6 +75,20 @@ enum Delivery {
     /// They were last sent at this time, and the agent has not accepted them yet.
     SentAt(Micros),
     Accepted,
+}
+
+impl Delivery {
+    /// Returns when the specifications are sent again, if they are on their way.
+    fn retry_at(self) -> Option<Micros> {
+        match self {
+            Self::SentAt(sent_at) => Some(sent_at.plus(RETRY_PAUSE)),
+            Self::Unsent | Self::Accepted => None,
+        }
+    }
+
+    fn is_due(self, now: Micros) -> bool {
+        self == Self::Unsent || self.retry_at().is_some_and(|retry_at| now >= retry_at)
+    }
 }
 
 /// The agents by host.
@@ -182,18 +199,18 @@ impl Agents {
         agent.last_refusal = Some(text);
     }
 
-    /// S11: lets those of the hosts that have returned enter this generation which `is_meant` selects.
+    /// S11: readmits the selected hosts, if they have returned after a forced recovery.
     pub(super) fn readmit_returned(
         &self,
         cluster: ClusterId,
-        is_meant: impl Fn(&str) -> bool,
+        is_selected: impl Fn(&str) -> bool,
         out: &mut Vec<Action>,
     ) {
-        for (host, _) in
-            self.hosts.iter().filter(|(host, agent)| agent.has_returned && is_meant(host))
-        {
-            let request = AgentRequest::Readmit { cluster };
-            out.push(Action::AskAgent { host: host.clone(), request });
+        for (host, agent) in &self.hosts {
+            if agent.has_returned && is_selected(host) {
+                let request = AgentRequest::Readmit { cluster };
+                out.push(Action::AskAgent { host: host.clone(), request });
+            }
         }
     }
 
@@ -231,7 +248,8 @@ impl Agents {
         if agent.is_refusing { agent.last_refusal.clone() } else { None }
     }
 
-    /// Records the statuses of a host's instances. Returns what they mean for failure detection.
+    /// Records the statuses of a host's instances. Returns the new exits among them, for failure
+    /// detection.
     pub(super) fn set_statuses(
         &mut self,
         host: &str,
@@ -249,14 +267,8 @@ impl Agents {
 
         let mut exits = Vec::new();
         for status in &instances {
-            let has_exited = match status.process {
-                ProcessState::Exited { .. } => true,
-                // In run 0 the agent is still saving the instance's first order.
-                ProcessState::Stopped => status.run > 0,
-                _ => false,
-            };
             let previous = before.get(&status.dbid).map(|previous| &previous.process);
-            if has_exited && previous != Some(&status.process) {
+            if has_exited(status) && previous != Some(&status.process) {
                 exits.push(detect::DetectorInput::Exited {
                     instance: status.instance,
                     incarnation: None,
@@ -372,10 +384,10 @@ impl Agents {
         for (host, specs) in specs {
             let agent = self.hosts.get_mut(&host).filter(|agent| agent.connected);
             let Some(agent) = agent else { continue };
-            let is_unchanged = |sent: &SentSpecs| {
-                sent.specs == specs && sent.catalog_backup.as_ref() == catalog_backup
-            };
-            if agent.sent.as_ref().is_some_and(is_unchanged) {
+            if let Some(sent) = &agent.sent
+                && sent.specs == specs
+                && sent.catalog_backup.as_ref() == catalog_backup
+            {
                 continue;
             }
 
@@ -399,12 +411,7 @@ impl Agents {
     ) {
         for (host, agent) in self.hosts.iter_mut().filter(|(_, agent)| agent.connected) {
             let Some(sent) = &mut agent.sent else { continue };
-            let is_due = match sent.delivery {
-                Delivery::Unsent => true,
-                Delivery::SentAt(sent_at) => now.since(sent_at) >= RETRY_PAUSE,
-                Delivery::Accepted => false,
-            };
-            if !is_due {
+            if !sent.delivery.is_due(now) {
                 continue;
             }
 
@@ -430,13 +437,17 @@ impl Agents {
     /// Returns when specifications must be sent again.
     pub(super) fn deadline(&self) -> Option<Micros> {
         let connected = self.hosts.values().filter(|agent| agent.connected);
-        let sent = connected.filter_map(|agent| agent.sent.as_ref());
-        sent.filter_map(|sent| match sent.delivery {
-            Delivery::SentAt(sent_at) => Some(sent_at.plus(RETRY_PAUSE)),
-            Delivery::Unsent | Delivery::Accepted => None,
-        })
-        .chain(self.specs_expire)
-        .min()
+        let retries = connected.filter_map(|agent| agent.sent.as_ref()?.delivery.retry_at());
+        retries.chain(self.specs_expire).min()
+    }
+}
+
+const fn has_exited(status: &InstanceStatus) -> bool {
+    match status.process {
+        ProcessState::Exited { .. } => true,
+        // In run 0 the agent is still saving the instance's first order.
+        ProcessState::Stopped => status.run > 0,
+        _ => false,
     }
 }
 
@@ -451,19 +462,21 @@ const fn has_process(status: &InstanceStatus) -> bool {
 mod tests {
     use super::*;
 
+    /// Returns the number of exits that a stopped instance with this run number causes.
+    fn exits(run: u64) -> usize {
+        let status = InstanceStatus {
+            dbid: Dbid(2),
+            shard: CATALOG,
+            instance: InstanceId(2),
+            run,
+            process: ProcessState::Stopped,
+            last_exit: None,
+        };
+        Agents::default().set_statuses("sdw1", vec![status]).len()
+    }
+
     #[test]
     fn an_instance_that_was_never_started_has_not_ended() {
-        let ends = |run| {
-            let status = InstanceStatus {
-                dbid: Dbid(2),
-                shard: CATALOG,
-                instance: InstanceId(2),
-                run,
-                process: ProcessState::Stopped,
-                last_exit: None,
-            };
-            Agents::default().set_statuses("sdw1", vec![status]).len()
-        };
-        assert_eq!((ends(0), ends(1)), (0, 1));
+        assert_eq!((exits(0), exits(1)), (0, 1));
     }
 }

@@ -1,9 +1,16 @@
-//! Catalog changes from the request to the answer. No request is answered before the catalog has
-//! decided it.
+//! The way of a change through the catalog.
+//!
+//! 1. [`Coordinator::append`] turns it into a record with a ticket, and remembers its purpose as a
+//!    [`PendingRecord`]. Changes that belong together go through [`super::change_batches`].
+//! 2. The catalog's replica commits the record, and the catalog then applies or refuses it.
+//! 3. [`Coordinator::take_outcomes`] finds the purpose by the ticket, and answers the requester.
+//!
+//! So no request is answered before the catalog has decided it.
 
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
+use outrigger_replica::internals::Denial;
 use outrigger_wal::ShardId;
 
 use super::change_batches::{BatchAnswer, BatchOrder};
@@ -26,29 +33,38 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> bool {
         let Some(epoch) = self.catalog.epoch() else { return false };
+
+        // S11: a catalog that lacks changes no longer knows which replicas have every commit.
         if self.is_outdated && matches!(change, Change::SwapConfig { .. }) {
             return false;
         }
+
         let utc_micros = self.utc_micros();
         self.records.append(epoch.number, utc_micros, change, pending, out)
     }
 
-    /// Submits independent changes. `requester` gets `text` as answer when all are made.
-    pub(super) fn submit_changes(
+    /// Submits independent changes that nobody waits for. A refusal is not reported.
+    pub(super) fn submit_changes(&mut self, changes: Vec<Change>, out: &mut Vec<Action>) {
+        let id = self.batches.insert(BatchOrder::Concurrent, changes, None, String::new());
+        self.advance_batch(id, out);
+    }
+
+    /// Submits independent changes. `requester` gets `text` as the answer when all are made.
+    pub(super) fn submit_and_answer(
         &mut self,
         changes: Vec<Change>,
-        requester: Option<Requester>,
+        requester: Requester,
         text: String,
         out: &mut Vec<Action>,
     ) {
-        let id = self.batches.insert(BatchOrder::Concurrent, changes, requester, text);
+        let id = self.batches.insert(BatchOrder::Concurrent, changes, Some(requester), text);
         self.advance_batch(id, out);
     }
 
     /// Adds an entry about an instance to the history, or with `None` about the whole cluster.
     pub(super) fn add_history(&mut self, dbid: Option<Dbid>, text: String, out: &mut Vec<Action>) {
         let text = truncate_text(text);
-        self.submit_changes(vec![Change::Note { dbid, text }], None, String::new(), out);
+        self.submit_changes(vec![Change::Note { dbid, text }], out);
     }
 
     /// S6: records what the replicas have reported.
@@ -78,18 +94,19 @@ impl Coordinator {
         self.operation_batch_decided(id, result.as_ref().err());
         match (requester, result) {
             (Some(requester), Ok(answer)) => self.respond(requester, &answer, out),
-            (Some(requester), Err(text)) => self.deny(requester, text, out),
+            (Some(requester), Err(denial)) => self.deny(requester, denial, out),
             (None, _) => {}
         }
     }
 
-    fn batch_change_decided(&mut self, id: u64, result: Result<(), String>, out: &mut Vec<Action>) {
+    fn batch_change_decided(&mut self, id: u64, result: Result<(), Denial>, out: &mut Vec<Action>) {
         let connections = &self.connections;
-        let waits = |requester: Requester| connections.peer(requester.link).is_some();
-        self.batches.change_decided(id, result, waits);
+        self.batches
+            .change_decided(id, result, |requester| connections.peer(requester.link).is_some());
         self.advance_batch(id, out);
     }
 
+    /// Handles a record that did not enter the catalog's log, and so will never be applied.
     pub(super) fn append_failed(&mut self, ticket: Ticket, text: &str, out: &mut Vec<Action>) {
         match self.records.take(ticket) {
             Some(PendingRecord::Promote { requester, .. }) => {
@@ -105,10 +122,10 @@ impl Coordinator {
                 self.primary_changes.back_off_all(self.now.plus(RETRY_PAUSE));
             }
             Some(PendingRecord::Batch { id }) => {
-                self.batch_change_decided(id, Err(text.to_owned()), out);
+                self.batch_change_decided(id, Err(text.into()), out);
             }
             Some(PendingRecord::PartitionMap { id }) => {
-                out.push(Action::PartitionMapDecided { id, result: Err(text.to_owned()) });
+                out.push(Action::PartitionMapDecided { id, result: Err(text.into()) });
             }
             Some(PendingRecord::RecordClusterId) => {
                 // The creation of the cluster, or the next epoch, records the id instead.
@@ -128,16 +145,18 @@ impl Coordinator {
             }
 
             match pending {
-                PendingRecord::RecordClusterId | PendingRecord::Reports => {}
+                PendingRecord::RecordClusterId
+                | PendingRecord::Reports
+                | PendingRecord::ShutDown => {}
                 PendingRecord::Batch { id } => {
-                    self.batch_change_decided(id, result.map_err(|reason| reason.to_string()), out);
+                    let result = result.map_err(|error| error.to_string().into());
+                    self.batch_change_decided(id, result, out);
                 }
                 PendingRecord::PartitionMap { id } => {
-                    let result = result.map_err(|refused| refused.to_string());
+                    let result = result.map_err(|error| error.to_string().into());
                     out.push(Action::PartitionMapDecided { id, result });
                 }
                 PendingRecord::FailOver { shard } => self.failover_decided(shard, &result),
-                PendingRecord::ShutDown => {}
                 PendingRecord::Swap { requester, shard, .. } => {
                     self.send_swap_result(requester, shard, result.is_ok(), out);
                 }

@@ -5,10 +5,13 @@
 //! all others. The requester gets one answer: when all changes are decided, or when one was
 //! refused. Changes after a refused one are not appended.
 //!
-//! A request begins with an empty record. If the requester is gone before the catalog has accepted
-//! that one, its command has failed, and must not take effect later.
+//! A batch with a requester begins with an empty record, which tests whether the catalog can
+//! commit. If the requester has given up before that record is applied, the batch is dropped,
+//! because a command that has reported a failure must not take effect later.
 
 use std::collections::{BTreeMap, VecDeque};
+
+use outrigger_replica::internals::Denial;
 
 use super::connections::Requester;
 use super::pending_records::{PendingRecord, PendingRecords};
@@ -23,9 +26,9 @@ struct ChangeBatch {
     requester: Option<Requester>,
     /// The answer to the requester after success.
     answer: Answer,
-    failure: Option<String>,
+    failure: Option<Denial>,
     order: BatchOrder,
-    /// Whether the catalog accepts changes, and the requester still waits.
+    /// Whether the empty first record has been decided, or is not needed.
     is_confirmed: bool,
 }
 
@@ -41,8 +44,7 @@ pub(super) enum BatchOrder {
 /// The answer to the requester of a batch.
 pub(super) struct BatchAnswer {
     pub(super) requester: Option<Requester>,
-    /// The answer after success, or the reason of the failure.
-    pub(super) result: Result<Answer, String>,
+    pub(super) result: Result<Answer, Denial>,
 }
 
 impl ChangeBatch {
@@ -141,8 +143,7 @@ impl ChangeBatches {
             // The change is appended again when one of those in flight is decided.
             batch.queued.push_front(change);
         } else {
-            batch.failure =
-                Some("the catalog accepts no changes at the moment; try again".to_owned());
+            batch.failure = Some("the catalog accepts no changes at the moment; try again".into());
         }
     }
 
@@ -151,14 +152,14 @@ impl ChangeBatches {
     pub(super) fn change_decided(
         &mut self,
         id: u64,
-        result: Result<(), String>,
+        result: Result<(), Denial>,
         waits: impl FnOnce(Requester) -> bool,
     ) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         batch.in_flight = batch.in_flight.saturating_sub(1);
 
         if !batch.is_confirmed && batch.requester.is_some_and(|requester| !waits(requester)) {
-            batch.failure = Some("the command has ended".to_owned());
+            batch.failure = Some("the command has ended".into());
         }
         batch.is_confirmed = true;
 
@@ -176,7 +177,7 @@ impl ChangeBatches {
         let ChangeBatch { requester, answer, failure, .. } = self.batches.remove(&id)?;
         let result = match failure {
             None => Ok(answer),
-            Some(reason) => Err(format!("not all changes were recorded: {reason}")),
+            Some(denial) => Err(format!("not all changes were recorded: {}", denial.text).into()),
         };
         Some(BatchAnswer { requester, result })
     }
@@ -235,7 +236,7 @@ mod tests {
         batches.change_decided(id, Ok(()), |_| true);
         assert!(batches.next_change(id).is_some());
         assert!(batches.next_change(id).is_none());
-        batches.change_decided(id, Err("taken".to_owned()), |_| true);
+        batches.change_decided(id, Err("taken".into()), |_| true);
         assert!(batches.next_change(id).is_none());
         assert!(batches.take_answer(id).is_some_and(|answer| answer.result.is_err()));
     }

@@ -1,15 +1,19 @@
 //! Creation of a cluster, and of the new parts of an expanded one.
 //!
-//! Repeating a request that was carried out changes nothing.
+//! `outrigger init` sends the whole layout in one request. It is validated, and recorded as one
+//! batch of hosts, settings, instances and shards, whose last change lets the cluster run. The
+//! agents then create the instances. A request that was interrupted or carried out can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ShardConfig};
+use outrigger_replica::internals::Denial;
 use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{DurableMark, Epoch, LogId, ShardId};
 
 use super::connections::Requester;
 use super::event::Action;
+use super::replica_changes::new_replica;
 use super::{Coordinator, min_in_sync};
 use crate::admin::ClusterSpec;
 use crate::catalog::state::is_segment_size;
@@ -27,16 +31,11 @@ impl Coordinator {
     ) {
         let (run_state, known) =
             self.catalog.read(|state| (state.run_state.clone(), state.instances.clone()));
-        let wanted = &spec.rows;
-        let is_wanted = |dbid: &Dbid, row: &Instance| {
-            wanted.get(dbid).is_some_and(|new| {
-                new.shard == row.shard && new.instance == row.instance && new.host == row.host
-            })
-        };
-        let foreign = known.iter().find(|(dbid, row)| !is_wanted(dbid, row));
+        let foreign = foreign_instance(&known, &spec);
 
+        // The answer to the first request may have been lost, so a repetition succeeds.
         if run_state != ClusterRunState::Creating {
-            let is_repetition = foreign.is_none() && known.len() == wanted.len();
+            let is_repetition = foreign.is_none() && known.len() == spec.rows.len();
             let text = "the cluster exists already".to_owned();
             return if is_repetition {
                 self.respond_done(requester, text, out)
@@ -45,61 +44,70 @@ impl Coordinator {
             };
         }
 
-        // The hosts have the data of the earlier generation.
+        match self.check_may_create(foreign).and_then(|()| self.new_cluster_changes(spec)) {
+            Ok(changes) => {
+                self.submit_and_answer(
+                    changes,
+                    requester,
+                    "the cluster is created".to_owned(),
+                    out,
+                );
+                self.batches.mark_creation();
+            }
+            Err(denial) => self.deny(requester, denial, out),
+        }
+    }
+
+    /// Refuses to create a cluster over the remains of another one.
+    fn check_may_create(&self, foreign: Option<Dbid>) -> Result<(), Denial> {
+        // The catalog of a later generation begins empty, but the hosts still have their data.
         let cluster = self.catalog.identity().cluster;
         if cluster != cluster.first_generation() {
-            let text = "the forced recovery was interrupted; repeat `outrigger standby \
-                        activate --lost`";
-            return self.deny(requester, text.to_owned(), out);
+            let text =
+                "the forced recovery was interrupted; repeat `outrigger standby activate --lost`";
+            return Err(text.into());
         }
 
         // An interrupted creation can only be continued, not replaced by another one.
-        if let Some((dbid, _)) = foreign {
+        if let Some(dbid) = foreign {
             let text = format!(
-                "another cluster was partly created here: instance {dbid} does not \
-                 belong to this one"
+                "another cluster was partly created here: instance {dbid} does not belong to this \
+                 one"
             );
-            return self.deny(requester, text, out);
+            return Err(text.into());
         }
 
         if self.batches.is_creating() {
-            let text = "the cluster is being created already; try again later".to_owned();
-            return self.deny(requester, text, out);
+            return Err("the cluster is being created already; try again later".into());
         }
+        Ok(())
+    }
 
+    fn new_cluster_changes(&mut self, spec: ClusterSpec) -> Result<Vec<Change>, Denial> {
         let name = spec.name.clone();
-        let mut changes = match self.creation_changes(spec) {
-            Ok(changes) => changes,
-            Err(text) => return self.deny(requester, text, out),
-        };
+        let mut changes = self.creation_changes(spec)?;
         if self.catalog.read(|state| state.cluster.is_none()) {
             changes.push(Change::CreateCluster { cluster: self.catalog.identity().cluster });
         }
+
         changes.push(Change::SetName(name));
         changes.push(Change::SetRunState(ClusterRunState::Running));
-
-        self.submit_changes(changes, Some(requester), "the cluster is created".to_owned(), out);
-        self.batches.mark_creation();
+        Ok(changes)
     }
 
     /// Returns the changes that create the missing hosts, instances and shards.
-    pub(super) fn creation_changes(&mut self, spec: ClusterSpec) -> Result<Vec<Change>, String> {
+    pub(super) fn creation_changes(&mut self, spec: ClusterSpec) -> Result<Vec<Change>, Denial> {
         let ClusterSpec { hosts, rows, segment_bytes, settings, .. } = spec;
         let segment_bytes = segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
         if !is_segment_size(segment_bytes) {
-            return Err(format!(
+            let text = format!(
                 "invalid segment size of {segment_bytes} bytes; it must be a power of two from 1 \
                  MiB to 1 GiB"
-            ));
+            );
+            return Err(text.into());
         }
 
-        for (name, value) in &settings {
-            let is_set_by_restore =
-                name == settings::RESTORED_SHARDS || name == settings::RESTORED_EPOCH;
-            if !is_set_by_restore {
-                settings::check(name, *value).map_err(|error| error.to_string())?;
-            }
-        }
+        validate_settings(&settings)?;
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
 
         let min_copies = settings
@@ -118,32 +126,7 @@ impl Coordinator {
         }
 
         for shard in shards.difference(&existing) {
-            let replicas: Vec<_> = rows.values().filter(|row| row.shard == *shard).collect();
-            let primary = replicas.iter().find(|row| row.preferred_role == Role::Primary);
-            let Some(primary) = primary else {
-                return Err(format!("content {shard} has no primary"));
-            };
-
-            let replica = |row: &Instance| ReplicaInfo {
-                instance: row.instance,
-                addresses: row.addresses.clone(),
-                is_member: row.instance == primary.instance,
-                durable: DurableMark::NONE,
-                excluded: false,
-                kind: ReplicaKind::Full,
-                command_version: 0,
-            };
-
-            let config = ShardConfig {
-                version: ConfigVersion(1),
-                epoch: Epoch::NONE,
-                primary: primary.instance,
-                replicas: replicas.iter().map(|row| replica(row)).collect(),
-                min_in_sync: min_in_sync::from_setting(min_copies),
-                recheck_epoch: 0,
-                accepted_loss: None,
-                commit: DurableMark::NONE,
-            };
+            let config = first_config(*shard, &rows, min_in_sync::from_setting(min_copies))?;
             let log = LogId(self.random.u128(..));
             changes.push(Change::CreateShard { shard: *shard, log, segment_bytes, config });
         }
@@ -152,39 +135,93 @@ impl Coordinator {
     }
 }
 
+/// Returns an instance of the catalog that is not part of the specified cluster.
+fn foreign_instance(known: &BTreeMap<Dbid, Instance>, spec: &ClusterSpec) -> Option<Dbid> {
+    known.iter().find_map(|(dbid, row)| {
+        let is_specified = spec.rows.get(dbid).is_some_and(|new| {
+            new.shard == row.shard && new.instance == row.instance && new.host == row.host
+        });
+        (!is_specified).then_some(*dbid)
+    })
+}
+
+/// Returns the configuration of a new shard. Only its primary is a member, and a mirror joins like
+/// any other replica, when it has caught up (S4).
+fn first_config(
+    shard: ShardId,
+    rows: &BTreeMap<Dbid, Instance>,
+    min_in_sync: MinInSync,
+) -> Result<ShardConfig, Denial> {
+    let rows = rows.values().filter(|row| row.shard == shard);
+    let Some(primary) = rows.clone().find(|row| row.preferred_role == Role::Primary) else {
+        return Err(format!("content {shard} has no primary").into());
+    };
+
+    let replicas = rows.map(|row| ReplicaInfo {
+        is_member: row.instance == primary.instance,
+        ..new_replica(row.instance, &row.addresses)
+    });
+    Ok(ShardConfig {
+        version: ConfigVersion(1),
+        epoch: Epoch::NONE,
+        primary: primary.instance,
+        replicas: replicas.collect(),
+        min_in_sync,
+        recheck_epoch: 0,
+        accepted_loss: None,
+        commit: DurableMark::NONE,
+    })
+}
+
+fn validate_settings(values: &BTreeMap<String, u64>) -> Result<(), Denial> {
+    for (name, value) in values {
+        // A restore sets these two itself, so they are not in the table of settings.
+        if name != settings::RESTORED_SHARDS && name != settings::RESTORED_EPOCH {
+            settings::check(name, *value)?;
+        }
+    }
+    Ok(())
+}
+
 /// Validates the rows of a new cluster or of an expansion.
 fn validate_rows(
     state: &CatalogState,
     hosts: &[Host],
     rows: &BTreeMap<Dbid, Instance>,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     for (dbid, row) in rows {
         if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
-            return Err(format!("instance {dbid} is on host {:?}, which is not listed", row.host));
+            let text = format!("instance {dbid} is on host {:?}, which is not listed", row.host);
+            return Err(text.into());
         }
 
         for (other_dbid, other) in rows.range(dbid..).skip(1) {
-            let both = format!("instances {dbid} and {other_dbid}");
-            let same_host = other.host == row.host;
-            if other.instance == row.instance {
-                return Err(format!("{both} have the same identity"));
-            }
-            if same_host && other.shard == row.shard {
-                let shard = row.shard;
-                return Err(format!("{both} are replicas of content {shard} on the same host"));
-            }
-            if same_host && (other.data_dir == row.data_dir || other.addresses == row.addresses) {
-                return Err(format!("{both} have the same data directory or address"));
-            }
-
-            if other.shard == row.shard
-                && other.preferred_role == Role::Primary
-                && row.preferred_role == Role::Primary
-            {
-                return Err(format!("{both} are both primary of content {}", row.shard));
+            if let Some(conflict) = conflict_between(row, other) {
+                return Err(format!("instances {dbid} and {other_dbid} {conflict}").into());
             }
         }
     }
 
     Ok(())
+}
+
+/// Returns why two instances cannot be part of one cluster, as the end of a sentence about both.
+fn conflict_between(one: &Instance, other: &Instance) -> Option<String> {
+    let shard = one.shard;
+    let same_shard = other.shard == shard;
+    let same_host = other.host == one.host;
+    let are_primaries =
+        one.preferred_role == Role::Primary && other.preferred_role == Role::Primary;
+
+    if other.instance == one.instance {
+        Some("have the same identity".to_owned())
+    } else if same_host && same_shard {
+        Some(format!("are replicas of content {shard} on the same host"))
+    } else if same_host && (other.data_dir == one.data_dir || other.addresses == one.addresses) {
+        Some("have the same data directory or address".to_owned())
+    } else if same_shard && are_primaries {
+        Some(format!("are both primary of content {shard}"))
+    } else {
+        None
+    }
 }

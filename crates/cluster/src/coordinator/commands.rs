@@ -1,25 +1,23 @@
 //! Requests of administrators and clients.
 //!
-//! A promotion is refused while the primary responds, and while it is too early to tell. Refusals
-//! name their reason.
+//! A request is decoded, checked against the role of its sender, and then handled in one of three
+//! ways. A question is answered at once. A single change is answered when the catalog has decided
+//! it. Work of several steps becomes an operation ([`super::operations`]), whose id is the answer.
 
 use bytes::Bytes;
 use outrigger_net::internals::rpc::{Call, Encoding, Principal, Service};
-use outrigger_net::{Message, Role, ShardConfig};
-use outrigger_replica::Initiator;
+use outrigger_net::{Message, Role};
 use outrigger_replica::internals::{Denial, DenialReason};
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_wal::ShardId;
 
 use super::change_batches::BatchOrder;
 use super::connections::Requester;
 use super::event::{Action, Event};
-use super::handshake::OUTDATED_CATALOG;
 use super::operations::Command;
-use super::served_catalog::ServedCatalog;
-use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
-use crate::admin::{Answer, LossPolicy, Request, Task};
+use super::{Coordinator, min_in_sync};
+use crate::admin::{Answer, Request, Task};
 use crate::catalog::tables::DesiredState;
-use crate::catalog::{CatalogError, Change};
+use crate::catalog::{CatalogError, CatalogState, Change};
 use crate::service::announcer::check_client_addresses;
 
 impl Coordinator {
@@ -44,7 +42,7 @@ impl Coordinator {
             return;
         }
 
-        let entry = match request {
+        let history_entry = match request {
             // Only an empty catalog can be restored, so nothing may be added before that. An
             // operation makes its own entry in the history.
             Request::Restore { .. } | Request::Submit(_) => None,
@@ -55,8 +53,8 @@ impl Coordinator {
         self.carry_out(requester, request, out);
         let was_denied = self.counters.denials != denials_before;
 
-        // The entry does not wait for the outcome, which may come under another coordinator.
-        if !was_denied && let Some((name, change)) = entry {
+        // The history records the request, not its outcome, which another coordinator may decide.
+        if !was_denied && let Some((name, change)) = history_entry {
             self.add_history(None, format!("{name} asked to {change}"), out);
         }
     }
@@ -93,19 +91,11 @@ impl Coordinator {
             Request::Check(task) => {
                 match self.catalog.shared().read(|state| self.plan(state, task)) {
                     Ok(_) => self.respond_done(requester, String::new(), out),
-                    Err(text) => self.deny(requester, text, out),
+                    Err(denial) => self.deny(requester, denial, out),
                 }
             }
             Request::Cancel(id) => self.operations.enqueue(requester, Command::Cancel(id)),
-            Request::Operations => {
-                let mut operations: Vec<_> = self.catalog.read(|state| {
-                    state.operations.iter().map(|row| self.operation_state(row)).collect()
-                });
-                operations.sort_by_key(|operation| operation.id);
-                self.respond(requester, &Answer::Operations(operations), out);
-            }
-            // The driver answers this itself, if it has a journal.
-            Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
+            Request::Operations => self.respond(requester, &self.list_operations(), out),
             Request::Readdress { hosts } => {
                 self.operations.enqueue(requester, Command::Readdress(hosts))
             }
@@ -119,67 +109,75 @@ impl Coordinator {
             },
             Request::History { limit } => {
                 let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-                let rows = self.catalog.read(|state| {
-                    let skip = state.history.len().saturating_sub(limit);
-                    state.history.iter().skip(skip).cloned().collect()
-                });
-                self.respond(requester, &Answer::History(rows), out);
+                self.respond(requester, &self.recent_history(limit), out);
             }
             Request::Set { key, value } => {
-                if let Err(text) = self.change_setting(requester, key, value, out) {
-                    self.deny(requester, text, out);
+                if let Err(denial) = self.change_setting(requester, key, value, out) {
+                    self.deny(requester, denial, out);
                 }
             }
-            Request::Activate => self.deny(requester, "this is the acting coordinator", out),
             Request::Restore { body } => {
                 let text = "the catalog is restored".to_owned();
-                self.submit_changes(vec![Change::Restore { body }], Some(requester), text, out);
+                self.submit_and_answer(vec![Change::Restore { body }], requester, text, out);
             }
             Request::SetArchiveSettings { expected, value } => {
                 let text = "the settings of the archive are recorded".to_owned();
                 let change = Change::SetArchiveSettings { expected, value };
-                self.submit_changes(vec![change], Some(requester), text, out);
+                self.submit_and_answer(vec![change], requester, text, out);
             }
-            // The driver answers this itself, if it has an archive.
-            Request::CreateRestorePoint(_) | Request::Archive(_) => {
-                let text =
-                    "the cluster has no archive; run `outrigger backup configure --archive URL`";
-                self.deny(requester, text, out);
-            }
-            Request::ReadSource(_) => self.deny(requester, "this cluster follows no archive", out),
             Request::RestorePartitionMap(map) => {
                 let text = "the rows are assigned to their contents".to_owned();
                 if self.catalog.read(|state| state.partition_map.is_some()) {
                     return self.respond_done(requester, text, out);
                 }
                 let change = Change::SetPartitionMap { expected: None, map: map.into() };
-                self.submit_changes(vec![change], Some(requester), text, out);
+                self.submit_and_answer(vec![change], requester, text, out);
             }
-            // The driver answers this itself, because a certificate takes precedence.
-            Request::Introduce { .. } => self.deny(requester, "no names are recorded", out),
-            Request::HeartbeatKey { .. } => {
-                let text = "heartbeat keys require TLS".to_owned();
+
+            // The event loop answers the remaining requests itself. They arrive here only if it
+            // lacks what they need, such as an archive, or if this coordinator is not a standby.
+            Request::Activate => self.deny(requester, "this is the acting coordinator", out),
+            Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
+            Request::CreateRestorePoint(_) | Request::Archive(_) => {
+                let text =
+                    "the cluster has no archive; run `outrigger backup configure --archive URL`";
                 self.deny(requester, text, out);
             }
+            Request::ReadSource(_) => self.deny(requester, "this cluster follows no archive", out),
+            Request::Introduce { .. } => self.deny(requester, "no names are recorded", out),
+            Request::HeartbeatKey { .. } => self.deny(requester, "heartbeat keys require TLS", out),
         }
     }
 
-    /// Lets any recovery readmit a returned host without instances, because no step would do that.
+    fn list_operations(&self) -> Answer {
+        let mut operations: Vec<_> = self
+            .catalog
+            .read(|state| state.operations.iter().map(|row| self.operation_state(row)).collect());
+        operations.sort_by_key(|operation| operation.id);
+        Answer::Operations(operations)
+    }
+
+    /// Returns the last `limit` entries of the history, oldest first.
+    fn recent_history(&self, limit: usize) -> Answer {
+        self.catalog.read(|state| {
+            let older = state.history.len().saturating_sub(limit);
+            Answer::History(state.history.iter().skip(older).cloned().collect())
+        })
+    }
+
+    /// S11: readmits hosts that have returned after a forced recovery. A host is normally
+    /// readmitted when one of its instances is ordered to run. That never happens to a host without
+    /// instances, so any recovery readmits it here.
     fn readmit_hosts(&self, task: &Task, out: &mut Vec<Action>) {
         let cluster = self.catalog.identity().cluster;
-        let is_empty = |host: &str| {
-            self.catalog.read(|state| {
-                let mut rows = state.instances.values().filter(|row| row.host == host);
-                rows.all(|row| row.desired_state == DesiredState::Removed)
-            })
-        };
-
         match task {
             Task::Recover(_) => self.agents.readmit_returned(cluster, |_| true, out),
             Task::ChangeReplicas(plan)
                 if !plan.recovered.is_empty() || !plan.replaced.is_empty() =>
             {
-                self.agents.readmit_returned(cluster, is_empty, out);
+                self.catalog.read(|state| {
+                    self.agents.readmit_returned(cluster, |host| is_empty_host(state, host), out);
+                });
             }
             _ => {}
         }
@@ -191,8 +189,8 @@ impl Coordinator {
         key: String,
         value: u64,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
-        crate::config::settings::check(&key, value).map_err(|error| error.to_string())?;
+    ) -> Result<(), Denial> {
+        crate::config::settings::check(&key, value)?;
         let mut changes = match key.as_str() {
             min_in_sync::SETTING => {
                 self.catalog.read(|state| min_in_sync::changes(state, value))?
@@ -238,127 +236,14 @@ impl Coordinator {
             }
         }
     }
-
-    /// S3: checks a promotion as far as possible before the catalog decides it.
-    fn promote(
-        &mut self,
-        requester: Requester,
-        shard: ShardId,
-        loss: LossPolicy,
-        out: &mut Vec<Action>,
-    ) -> Result<(), Denial> {
-        if shard == CATALOG {
-            return Err("use `outrigger standby activate` to activate a standby".into());
-        }
-        if self.is_outdated {
-            return Err(OUTDATED_CATALOG.into());
-        }
-        if loss != LossPolicy::None {
-            return self.promote_with_loss(requester, shard, loss, None, out);
-        }
-
-        let register =
-            self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
-        let config = register.config().ok_or_else(|| no_shard(shard))?.clone();
-        let primary = config.primary;
-        if self.detection.is_up(primary) || self.is_reachable(shard, primary) {
-            return Err(format!(
-                "the primary of content {shard}, {}, is alive and in touch with the coordinator; \
-                 stop it first",
-                self.catalog.name_of(primary)
-            )
-            .into());
-        }
-
-        let served = self.catalog.served_for(self.now);
-        if served < self.options.silence {
-            return Err(format!(
-                "the coordinator has served for only {} ms, and a running primary may take {} ms \
-                 to connect; ask again then",
-                served.as_millis(),
-                self.options.silence.as_millis()
-            )
-            .into());
-        }
-
-        let is_reachable = |instance| self.is_reachable(shard, instance);
-        let to = register
-            .candidate(is_reachable)
-            .ok_or_else(|| no_candidate(&self.catalog, shard, &config, is_reachable))?;
-        let nonce = self.random.u128(..);
-        let new = register.promotion(to, nonce).map_err(|conflict| conflict.to_string())?;
-
-        // The register checks this again when the change is applied.
-        let seen = config.version;
-        let rules = self.catalog.rules();
-        register
-            .decide(seen, &new, Initiator::Coordinator, rules)
-            .map_err(|conflict| conflict.to_string())?;
-
-        let reports = self.reports.take_unrecorded(shard);
-        let change =
-            Change::SwapConfig { shard, seen, new, proposer: Initiator::Coordinator, reports };
-        if self.append(change, PendingRecord::Promote { requester, shard, to }, out) {
-            Ok(())
-        } else {
-            let limit = self.options.max_pending;
-            Err(format!("too many changes are pending (the limit is {limit}); try again").into())
-        }
-    }
-
-    pub(super) fn promotion_decided(
-        &mut self,
-        requester: Requester,
-        shard: ShardId,
-        to: InstanceId,
-        result: Result<(), CatalogError>,
-        out: &mut Vec<Action>,
-    ) {
-        // Later changes may already be applied. The configuration tells whether the instance is
-        // still primary.
-        match (result, self.catalog.config(shard)) {
-            (Ok(()), Some(ShardConfig { primary, epoch, version, .. })) if primary == to => {
-                self.respond(requester, &Answer::Promoted { shard, primary, epoch, version }, out);
-            }
-            (Err(refused), _) => {
-                let text = format!("the configuration changed meanwhile: {refused}; try again");
-                self.deny(requester, Denial { reason: DenialReason::Conflict, text }, out);
-            }
-            (Ok(()), _) => {
-                let text =
-                    format!("{to} was promoted, but another instance has become primary since");
-                self.deny(requester, text, out);
-            }
-        }
-    }
 }
 
-/// Explains why no replica can be promoted.
-fn no_candidate(
-    catalog: &ServedCatalog,
-    shard: ShardId,
-    config: &ShardConfig,
-    is_reachable: impl Fn(InstanceId) -> bool,
-) -> Denial {
-    let others = config.replicas.iter().filter(|replica| replica.instance != config.primary);
-    let reasons: Vec<_> = others
-        .map(|replica| {
-            let condition = match (replica.is_member, is_reachable(replica.instance)) {
-                (false, _) => "not in sync and may lack commits",
-                (true, false) => "in sync and not in touch: start it",
-                (true, true) => "in sync and in touch",
-            };
-            format!("{} is {condition}", catalog.name_of(replica.instance))
-        })
-        .collect();
-
-    let reasons =
-        if reasons.is_empty() { "it has no other replica".to_owned() } else { reasons.join("; ") };
-    let text =
-        format!("no replica of content {shard} can be promoted without data loss: {reasons}");
-    Denial { reason: DenialReason::DataLoss, text }
+/// Returns whether a host has no instances, except those that are being removed.
+fn is_empty_host(state: &CatalogState, host: &str) -> bool {
+    let mut rows = state.instances.values().filter(|row| row.host == host);
+    rows.all(|row| row.desired_state == DesiredState::Removed)
 }
 
-pub(super) fn no_shard(shard: ShardId) -> String {
-    CatalogError::NoShard { shard }.to_string()
+pub(super) fn no_shard(shard: ShardId) -> Denial {
+    CatalogError::NoShard { shard }.to_string().into()
 }

@@ -1,7 +1,9 @@
 //! Connections to instances, administrators and clients after their handshake.
 //!
-//! Each connected instance gets every newest configuration of its shard once. A connection on which
-//! an instance is silent is to be closed. The transport sends the keepalives in the other direction.
+//! Each connected instance is sent the newest configuration of its shard, once per version. That is
+//! how a mirror learns of its promotion. An instance sends something every second, so its
+//! connection is closed when it falls silent. The transport sends the keepalives in the other
+//! direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -120,7 +122,7 @@ impl Connections {
     /// Returns whether a connected instance has announced no address, although others have.
     pub(super) fn lacks_client_address(&self, shard: ShardId, instance: InstanceId) -> bool {
         let connection = self.to(shard, instance).and_then(|link| self.open.get(&link));
-        self.has_announcements && connection.is_some_and(|it| it.client_addresses.is_empty())
+        self.has_announcements && connection.is_some_and(|open| open.client_addresses.is_empty())
     }
 
     pub(super) fn remove(&mut self, link: LinkId) -> Option<Peer> {

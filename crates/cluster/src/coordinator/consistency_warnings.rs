@@ -1,12 +1,17 @@
-//! What the coordinator cannot prove about a replica, or has found to contradict its catalog.
+//! Warnings about replicas whose logs may contradict the catalog or their primary.
 //!
-//! Each warning enters the history once, and shows in the state while it holds. S0, S6 and S8 are
-//! enforced elsewhere.
+//! They arise when a disk or a whole machine was restored from a snapshot, so that a replica or the
+//! catalog has gone back in time. The safety rules that stop such a replica are enforced elsewhere
+//! (S0, S6, S8). A warning tells the administrator which replica holds which commits, and keeps an
+//! automatic recovery from overwriting them.
+//!
+//! A replica has at most one warning. It enters the history once, and shows in the state of the
+//! cluster for as long as it holds.
 
 use std::collections::BTreeMap;
 
 use outrigger_net::{Envelope, ShardConfig};
-use outrigger_wal::{Epoch, InstanceId, ShardId};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, ShardId};
 
 use super::Coordinator;
 use super::event::Action;
@@ -53,13 +58,36 @@ impl ConsistencyWarnings {
     pub(super) fn has(&self, instance: InstanceId, kind: ConsistencyWarningKind) -> bool {
         self.found.get(&instance).is_some_and(|warning| warning.kind == kind)
     }
+
+    /// Withdraws the warnings that a report disproves just by passing the fence.
+    fn record_report(&mut self, instance: InstanceId) {
+        self.unheard.remove(&instance);
+        self.clear(instance, ConsistencyWarningKind::NotCompared);
+        self.clear(instance, ConsistencyWarningKind::EpochConflict);
+        self.clear(instance, ConsistencyWarningKind::AheadOfCatalog);
+    }
+
+    /// Withdraws the warning about a member, which may have come in sync since its last report. One
+    /// that still holds is found again, except for a member that its primary has turned away.
+    fn record_member(&mut self, instance: InstanceId, config: &ShardConfig) {
+        let is_turned_away = config.may_rebuild(instance)
+            && self.has(instance, ConsistencyWarningKind::HasLostCommits);
+        if !is_turned_away {
+            self.found.remove(&instance);
+        }
+    }
+
+    /// Returns, once, whether a shard has begun `epoch` before this former member reported.
+    fn take_uncompared(&mut self, instance: InstanceId, epoch: Epoch) -> bool {
+        self.unheard.remove(&instance).is_some_and(|last_known| last_known != epoch)
+    }
 }
 
 impl Coordinator {
-    /// Compares a report that has passed the fence with what the primary had in its epoch.
+    /// Checks whether a replica reports commits that its primary lacks.
     ///
-    /// A replica that was only late after a restart of the cluster is readmitted here, whatever
-    /// `auto_rejoin` says: hosts never boot at the same moment.
+    /// A replica that has none, and was only late after a start of the cluster, is readmitted
+    /// whatever `auto_rejoin` says, because hosts never boot at the same moment.
     pub(super) fn compare_report(
         &mut self,
         shard: ShardId,
@@ -67,60 +95,60 @@ impl Coordinator {
         report: ReportedProgress,
         out: &mut Vec<Action>,
     ) {
-        self.consistency_warnings.unheard.remove(&instance);
-        let is_late = self.consistency_warnings.has(instance, ConsistencyWarningKind::NotCompared);
-        for kind in [
-            ConsistencyWarningKind::NotCompared,
-            ConsistencyWarningKind::EpochConflict,
-            ConsistencyWarningKind::AheadOfCatalog,
-        ] {
-            self.consistency_warnings.clear(instance, kind);
-        }
+        let was_late = self.consistency_warnings.has(instance, ConsistencyWarningKind::NotCompared);
+        self.consistency_warnings.record_report(instance);
 
+        // Only a replica that a recovery could overwrite needs a warning to protect it.
         let Some(config) = self.catalog.config(shard) else { return };
         if !config.may_rebuild(instance) {
             return;
         }
 
-        // A member that `min_in_sync` keeps in the set causes no change that would record the
-        // primary's floor, so that is taken from its reports.
-        let is_member = config.is_member(instance);
-        let primary_floor = if is_member {
-            let register = self.reports.register(shard, &self.catalog);
-            register.map(|register| register.durable_floor(config.primary))
-        } else {
-            config.replica(config.primary).map(|primary| primary.durable)
-        };
-        let primary_floor = primary_floor.unwrap_or_default();
-        if is_member && report.epoch == config.epoch.number {
-            self.consistency_warnings.clear(instance, ConsistencyWarningKind::HasLostCommits);
+        // A member that follows the recorded epoch has been accepted by its primary.
+        let kind = ConsistencyWarningKind::HasLostCommits;
+        if config.is_member(instance) && report.epoch == config.epoch.number {
+            self.consistency_warnings.clear(instance, kind);
         }
 
-        let is_loss_accepted = config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch);
-        let should_run = |state: &CatalogState| {
-            state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
-        };
+        // S10: an administrator has given up the commits of this replica's epoch knowingly.
+        if config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch) {
+            return;
+        }
 
-        if report.epoch < primary_floor.epoch
-            && report.commit > primary_floor.lsn
-            && !is_loss_accepted
-        {
+        let primary_floor = self.primary_floor(shard, instance, &config).unwrap_or_default();
+        if report.has_commits_missing_from(primary_floor) {
             let text = format!(
                 "has commits up to {}, but its primary went on from {} or earlier, as after a \
                  restore from a disk snapshot: this replica holds acknowledged rows that are not \
                  served",
                 report.commit, primary_floor.lsn
             );
-            self.add_consistency_warning(
-                shard,
-                instance,
-                ConsistencyWarningKind::HasLostCommits,
-                &text,
-                out,
-            );
-        } else if is_late && !is_loss_accepted && self.catalog.read(should_run) {
+            self.add_consistency_warning(shard, instance, kind, &text, out);
+        } else if was_late && self.should_run(instance) {
             self.recovery.readmit_late(shard);
         }
+    }
+
+    /// Returns the durable floor of the primary, to compare the report of `mirror` with.
+    fn primary_floor(
+        &self,
+        shard: ShardId,
+        mirror: InstanceId,
+        config: &ShardConfig,
+    ) -> Option<DurableMark> {
+        // The configuration in which a mirror leaves the in-sync set records the primary's floor.
+        // One that `min_in_sync` keeps in the set causes no such change, so the reports are used.
+        if config.is_member(mirror) {
+            Some(self.reports.register(shard, &self.catalog)?.durable_floor(config.primary))
+        } else {
+            Some(config.replica(config.primary)?.durable)
+        }
+    }
+
+    fn should_run(&self, instance: InstanceId) -> bool {
+        self.catalog.read(|state| {
+            state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
+        })
     }
 
     /// Notes an instance that was refused because it knows what the catalog does not.
@@ -167,21 +195,8 @@ impl Coordinator {
             let instance = replica.instance;
             let kind = ConsistencyWarningKind::NotCompared;
             if replica.is_member {
-                // The replica may come in sync before its next report. A warning that still holds
-                // will be found again, except that of a member which the primary has turned away.
-                let is_turned_away = config.may_rebuild(instance)
-                    && self
-                        .consistency_warnings
-                        .has(instance, ConsistencyWarningKind::HasLostCommits);
-                if !is_turned_away {
-                    self.consistency_warnings.found.remove(&instance);
-                }
-            } else if self
-                .consistency_warnings
-                .unheard
-                .remove(&instance)
-                .is_some_and(|epoch| epoch != config.epoch)
-            {
+                self.consistency_warnings.record_member(instance, config);
+            } else if self.consistency_warnings.take_uncompared(instance, config.epoch) {
                 let primary = self.catalog.printed_dbid(config.primary);
                 let text = format!(
                     "was absent when dbid {primary} began to serve, so their logs were not \
@@ -203,9 +218,8 @@ impl Coordinator {
         let kind = ConsistencyWarningKind::BelowFloor;
         match (decision, self.primary_changes.decision(shard)) {
             (Decision::DoubleFault { replicas }, _) => {
-                for replica in
-                    replicas.iter().filter(|replica| replica.is_member && replica.below_floor)
-                {
+                let members = replicas.iter().filter(|replica| replica.is_member);
+                for replica in members.filter(|member| member.below_floor) {
                     let text = format!(
                         "went back in time, as after a restore from a disk snapshot: its log ends \
                          at {}, before commits that it has acknowledged; it does not serve",
@@ -214,6 +228,7 @@ impl Coordinator {
                     self.add_consistency_warning(shard, replica.instance, kind, &text, out);
                 }
             }
+            // The double fault is over.
             (_, Some(Decision::DoubleFault { replicas })) => {
                 for replica in replicas {
                     self.consistency_warnings.clear(replica.instance, kind);
@@ -234,7 +249,7 @@ impl Coordinator {
         for status in statuses {
             if let ProcessState::Exited { cause: ExitCause::HasOtherCommits, .. } = status.process {
                 let text = "has commits of an earlier generation that the cluster lacks: this \
-                                replica holds acknowledged rows that are not served";
+                            replica holds acknowledged rows that are not served";
                 self.add_consistency_warning(status.shard, status.instance, kind, text, out);
             }
         }
@@ -256,9 +271,7 @@ impl Coordinator {
         let text =
             format!("dbid {} of content {shard} {text}", self.catalog.printed_dbid(instance));
         self.add_history(dbid, text.clone(), out);
-        let since_micros = self.utc_micros();
-        self.consistency_warnings
-            .found
-            .insert(instance, ConsistencyWarning { kind, dbid, since_micros, text });
+        let warning = ConsistencyWarning { kind, dbid, since_micros: self.utc_micros(), text };
+        self.consistency_warnings.found.insert(instance, warning);
     }
 }

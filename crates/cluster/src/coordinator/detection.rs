@@ -1,7 +1,21 @@
-//! Failure detection over the instances that should run.
+//! Failure detection: which instances are watched, and what is known about each of them.
 //!
-//! [`crate::failover::detect`] judges the health of an instance. This module watches the right instances, and
-//! adds what follows only from the heartbeats and the catalog together.
+//! The [`Detector`] judges the health of single instances. It asks each one for a heartbeat at a
+//! fixed interval, and declares it dead if it stays silent, if its host refuses the request, if its
+//! agent saw it exit, or if its heartbeats show a failed disk or stuck threads.
+//!
+//! This module tells the detector whom to watch, and turns its requests into actions. Any news of
+//! an instance makes its shard *due*, and [`super::failover`] then decides about that shard.
+//!
+//! Some faults show only if heartbeats are compared with the catalog, so they are tracked here:
+//! - an *idle* primary answers, but does not start to serve
+//! - an *isolated* primary answers datagrams, but hears nobody over TCP
+//! - an *unlinked* mirror is up, but has no stream from its primary
+//! - a *flapping* mirror connects again and again, but never catches up
+//! - a replica *below its floor* has less log than it once reported as durable (S6)
+//!
+//! Their durations are measured with [`Detector::awake`], which stands still while the coordinator
+//! is suspended, so that its own pause makes no instance look faulty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +28,13 @@ use super::connections::Connections;
 use super::event::{Action, AlarmKind, Event};
 use super::outage_clock::OutageClock;
 use super::served_catalog::ServedCatalog;
+use crate::catalog::CatalogState;
 use crate::failover::ReplicaView;
-use crate::failover::detect::{self, DetectOptions, Detector, Observation};
+use crate::failover::detect::{
+    DetectOptions, Detector, DetectorAction, DetectorInput, FailureReason, Health, Observation,
+};
 use crate::failover::heartbeat::{
-    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, StoreFaultSummary,
+    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary,
 };
 use crate::failover::readiness::{Readiness, WaitReason};
 
@@ -36,11 +53,10 @@ pub(super) struct Detection {
     watched: BTreeMap<InstanceId, ShardId>,
     /// The shards whose decision may have changed.
     due: BTreeSet<ShardId>,
-    /// The durable floor of each replica, and when this coordinator learned it.
-    floors: BTreeMap<(ShardId, InstanceId), (DurableMark, Micros)>,
-    /// The epoch of each shard, and when this coordinator learned it. The time excludes periods in
-    /// which the coordinator was suspended.
-    epochs: BTreeMap<ShardId, (Epoch, Micros)>,
+    /// The durable floor of each replica.
+    floors: BTreeMap<(ShardId, InstanceId), Learned<DurableMark>>,
+    /// The epoch of each shard.
+    epochs: BTreeMap<ShardId, Learned<Epoch>>,
     /// Addresses at which instances do not answer, although they answer at others. They are shown,
     /// and have no other effect.
     unreachable_addresses: BTreeMap<InstanceId, Vec<String>>,
@@ -52,6 +68,13 @@ pub(super) struct Detection {
     unlinked_since: BTreeMap<InstanceId, Micros>,
     /// Attempts of a mirror to connect that no longer count, because it was readmitted since.
     forgotten_attempts: BTreeMap<InstanceId, u32>,
+}
+
+/// A value, and when this coordinator learned it. Only later heartbeats are judged by the value.
+#[derive(Clone, Copy, Debug)]
+struct Learned<T> {
+    value: T,
+    at: Micros,
 }
 
 impl Detection {
@@ -74,21 +97,24 @@ impl Detection {
     /// Passes an event to the detector, and carries out its actions.
     pub(super) fn step(
         &mut self,
-        event: detect::DetectorInput,
+        event: DetectorInput,
         catalog: &ServedCatalog,
         now: Micros,
         out: &mut Vec<Action>,
     ) {
-        if let detect::DetectorInput::Heartbeat { from: instance, .. }
-        | detect::DetectorInput::ConnectionRefused { instance }
-        | detect::DetectorInput::Disconnected { instance } = &event
+        // A decision also depends on what heartbeats say, so the shard is due even if the health of
+        // the instance stays the same.
+        if let DetectorInput::Heartbeat { from: instance, .. }
+        | DetectorInput::ConnectionRefused { instance }
+        | DetectorInput::Disconnected { instance } = &event
         {
             self.due.extend(self.watched.get(instance));
         }
 
+        // A refusal comes from the instance's host, so it too shows that the network works.
         let heard = match event {
-            detect::DetectorInput::Heartbeat { from: instance, .. }
-            | detect::DetectorInput::ConnectionRefused { instance } => Some(instance),
+            DetectorInput::Heartbeat { from: instance, .. }
+            | DetectorInput::ConnectionRefused { instance } => Some(instance),
             _ => None,
         };
         self.clock.advance(heard, now, self.options().timeout());
@@ -96,24 +122,33 @@ impl Detection {
         let mut actions = Vec::new();
         self.detector.step(now, event, &mut actions);
         for action in actions {
-            match action {
-                detect::DetectorAction::Ping { instance, shard, counter } => {
-                    out.extend(ping(instance, shard, counter, catalog));
-                }
-                detect::DetectorAction::HealthChanged { instance, shard, health } => {
-                    self.due.insert(shard);
-                    self.clock.record_health(instance, health, now);
-                    out.push(Action::Event(Event::HealthChanged { shard, instance, health }));
-                }
-                detect::DetectorAction::IdentityMismatch { instance, answer } => {
-                    let text = format!(
-                        "instance {} of cluster {} answers where {instance} should: two \
-                         processes have the same identity or address; stop one of them",
-                        answer.instance, answer.cluster
-                    );
-                    let kind = AlarmKind::DuplicateIdentity;
-                    out.push(Action::Event(Event::Alarm { kind, text }));
-                }
+            self.perform(action, catalog, now, out);
+        }
+    }
+
+    fn perform(
+        &mut self,
+        action: DetectorAction,
+        catalog: &ServedCatalog,
+        now: Micros,
+        out: &mut Vec<Action>,
+    ) {
+        match action {
+            DetectorAction::Ping { instance, shard, counter } => {
+                out.extend(ping(instance, shard, counter, catalog));
+            }
+            DetectorAction::HealthChanged { instance, shard, health } => {
+                self.due.insert(shard);
+                self.clock.record_health(instance, health, now);
+                out.push(Action::Event(Event::HealthChanged { shard, instance, health }));
+            }
+            DetectorAction::IdentityMismatch { instance, answer } => {
+                let text = format!(
+                    "instance {} of cluster {} answers where {instance} should: two processes have \
+                     the same identity or address; stop one of them",
+                    answer.instance, answer.cluster
+                );
+                out.push(Action::Event(Event::Alarm { kind: AlarmKind::DuplicateIdentity, text }));
             }
         }
     }
@@ -126,16 +161,7 @@ impl Detection {
         now: Micros,
         out: &mut Vec<Action>,
     ) {
-        let wanted: BTreeMap<InstanceId, ShardId> = catalog.read(|state| {
-            let rows = state.instances.values().filter(|row| {
-                state.run_state.is_running() && row.shard.0 >= 0 && row.desired_state.should_run()
-            });
-            let named = rows.filter(|row| {
-                let config = catalog.config_in(state, row.shard);
-                config.is_some_and(|config| config.replica(row.instance).is_some())
-            });
-            named.map(|row| (row.instance, row.shard)).collect()
-        });
+        let wanted = catalog.read(|state| instances_to_watch(catalog, state));
         if wanted == self.watched {
             return;
         }
@@ -147,26 +173,21 @@ impl Detection {
             .copied()
             .collect();
         for instance in gone {
-            self.step(detect::DetectorInput::Unwatch { instance }, catalog, now, out);
+            self.step(DetectorInput::Unwatch { instance }, catalog, now, out);
             self.clock.forget(instance);
             self.unlinked_since.remove(&instance);
         }
 
-        catalog.read(|state| {
-            let own_host = state.row_of(catalog.identity().instance).map(|(_, row)| &row.host);
-            let rows = state.instances.values().filter(|row| wanted.contains_key(&row.instance));
-            let remote = rows.filter(|row| Some(&row.host) != own_host);
-            self.clock.set_remote(&Vec::from_iter(remote.map(|row| (row.instance, &*row.host))));
-        });
+        catalog.read(|state| self.clock.set_remote(&remote_instances(catalog, state, &wanted)));
 
         for (&instance, &shard) in &wanted {
             if self.watched.contains_key(&instance) {
                 continue;
             }
 
-            self.step(detect::DetectorInput::Watch { instance, shard }, catalog, now, out);
+            self.step(DetectorInput::Watch { instance, shard }, catalog, now, out);
             if connections.is_reachable(shard, instance, now) {
-                self.step(detect::DetectorInput::Connected { instance }, catalog, now, out);
+                self.step(DetectorInput::Connected { instance }, catalog, now, out);
             }
         }
 
@@ -190,20 +211,35 @@ impl Detection {
         self.detector.observation(instance)
     }
 
+    pub(super) fn health(&self, instance: InstanceId) -> Option<Health> {
+        Some(self.observation(instance)?.health)
+    }
+
+    /// Returns the last heartbeat of an instance, even if it has died since.
+    pub(super) fn last_heartbeat(&self, instance: InstanceId) -> Option<Heartbeat> {
+        self.observation(instance)?.last_heartbeat
+    }
+
+    /// Returns the last heartbeat of an instance that is up.
+    fn live_heartbeat(&self, instance: InstanceId) -> Option<Heartbeat> {
+        if self.is_up(instance) { self.last_heartbeat(instance) } else { None }
+    }
+
     pub(super) fn is_up(&self, instance: InstanceId) -> bool {
-        self.observation(instance).is_some_and(|observation| observation.health.is_up())
+        self.health(instance).is_some_and(|health| health.is_up())
     }
 
     pub(super) fn store_fault(&self, instance: InstanceId) -> Option<StoreFaultSummary> {
-        self.observation(instance).filter(|it| it.health.is_up())?.last_heartbeat?.store_fault
+        self.live_heartbeat(instance)?.store_fault
     }
 
-    /// Returns what an instance has reported last; `None` if it is dead or was never heard.
+    /// Returns whether an instance serves, and what it waits for; `None` if it is dead or was never
+    /// heard.
     ///
-    /// It serves only if it does so in the recorded epoch. A wait is left out until it has lasted
-    /// as long as a silence that counts, because every busy replica waits now and then.
+    /// It counts as serving only in the recorded `epoch`. Every busy replica waits now and then, so
+    /// a wait is reported only after it has lasted for the heartbeat timeout.
     pub(super) fn readiness(&self, instance: InstanceId, epoch: Epoch) -> Option<Readiness> {
-        let observation = self.observation(instance).filter(|it| !it.health.is_dead())?;
+        let observation = self.observation(instance).filter(|known| !known.health.is_dead())?;
         let Heartbeat { readiness, progress, .. } = observation.last_heartbeat?;
 
         let is_current = progress.is_some_and(|progress| progress.epoch == epoch);
@@ -214,10 +250,10 @@ impl Detection {
         })
     }
 
-    /// Returns why a mirror could not serve if it became primary now. A serving blocker counts at
-    /// once, because a switchover would pause writes until its end.
+    /// Returns why a mirror could not serve if it became primary now. A mirror that its store holds
+    /// up is reported at once, because a switchover would pause writes until the store lets go.
     pub(super) fn why_unready(&self, mirror: InstanceId, epoch: Epoch) -> Option<WaitReason> {
-        let latest = self.observation(mirror)?.last_heartbeat?.readiness;
+        let latest = self.last_heartbeat(mirror)?.readiness;
         if latest.is_held_up() {
             latest.waits_for
         } else {
@@ -231,18 +267,19 @@ impl Detection {
     }
 
     pub(super) fn is_dead(&self, instance: InstanceId) -> bool {
-        self.observation(instance).is_some_and(|it| it.health.is_dead())
+        self.health(instance).is_some_and(|health| health.is_dead())
     }
 
     pub(super) fn has_failed_on_full_disk(&self, instance: InstanceId) -> bool {
         let Some(Observation { health, last_heartbeat, .. }) = self.observation(instance) else {
             return false;
         };
-        matches!(health, detect::Health::Dead { reason: detect::FailureReason::DiskError, .. })
+        matches!(health, Health::Dead { reason: FailureReason::DiskError, .. })
             && last_heartbeat.is_some_and(|heartbeat| heartbeat.free_mib == Some(0))
     }
 
-    /// Returns whether an instance must be asked over its connection, too.
+    /// Returns whether an instance must be asked over its connection too, because it has missed a
+    /// datagram or has answered only there.
     pub(super) fn needs_link(&self, instance: InstanceId, now: Micros) -> bool {
         let last_heard = self.observation(instance).and_then(|observation| observation.last_heard);
         let limit = self.options().interval().saturating_mul(3) / 2;
@@ -286,7 +323,7 @@ impl Detection {
         self.unreachable_addresses.get(&instance).cloned().unwrap_or_default()
     }
 
-    /// Returns the views of a shard's replicas for a decision about it.
+    /// Returns what a failover decision needs to know about each replica of a shard.
     pub(super) fn replica_views(
         &mut self,
         shard: ShardId,
@@ -308,6 +345,7 @@ impl Detection {
 
             let floor = register.durable_floor(replica.instance);
             replica.below_floor = self.is_below_floor(shard, replica.instance, floor);
+            // A replica that has sent no progress is described by its last recorded report.
             replica.durable = replica.durable.or(Some(floor.lsn));
         }
 
@@ -316,24 +354,23 @@ impl Detection {
 
     /// Returns whether too few in-sync mirrors are up and linked to satisfy `min_in_sync`.
     pub(super) fn lacks_min_in_sync(&self, config: &ShardConfig) -> bool {
-        let counts = |&instance: &InstanceId| {
-            instance == config.primary || (self.is_up(instance) && !self.is_unlinked(instance))
-        };
-        config.members().filter(counts).count() < config.required_copies()
+        let copies = config.members().filter(|&member| {
+            member == config.primary || (self.is_up(member) && !self.is_unlinked(member))
+        });
+        copies.count() < config.required_copies()
     }
 
     /// Returns how long the recorded primary has answered without starting to serve. The time
     /// before it became primary does not count, nor does that in which it waits for mirrors.
     fn idle_for(&mut self, shard: ShardId, config: &ShardConfig) -> Duration {
-        let now = self.detector.awake();
-        let is_excused = self.lacks_min_in_sync(config);
-        let (known_epoch, since) = self.epochs.entry(shard).or_insert((config.epoch, now));
-        if *known_epoch != config.epoch || is_excused {
-            *known_epoch = config.epoch;
-            *since = now;
+        let latest = Learned { value: config.epoch, at: self.detector.awake() };
+        let waits_for_mirrors = self.lacks_min_in_sync(config);
+        let epoch = self.epochs.entry(shard).or_insert(latest);
+        if epoch.value != latest.value || waits_for_mirrors {
+            *epoch = latest;
         }
 
-        self.detector.idle_for(config.primary, *since)
+        self.detector.idle_for(config.primary, epoch.at)
     }
 
     /// Records whether the primary of a shard is isolated, and returns for how long it has been.
@@ -361,32 +398,38 @@ impl Detection {
     /// Records which mirrors of a shard should have a stream from their primary, and have none.
     pub(super) fn track_links(&mut self, config: &ShardConfig) {
         let now = self.detector.awake();
-        let grace = self.options().mirror_grace();
 
-        // A primary dials only the mirrors that its own configuration admits.
-        let is_dialling =
-            self.heartbeat_in(config.primary, InstancePhase::Primary).is_some_and(|heartbeat| {
-                heartbeat.progress.is_some_and(|it| it.version == config.version)
-            });
+        // A primary dials only the mirrors that its own configuration admits, so a missing stream
+        // means nothing until it has the recorded one.
+        let is_dialling = self.is_up_as(config.primary, InstancePhase::Primary)
+            && self.progress(config.primary).is_some_and(|known| known.version == config.version);
 
         for replica in &config.replicas {
-            let heartbeat = self.heartbeat_in(replica.instance, InstancePhase::Mirror);
-            let lacks_stream = heartbeat.is_some_and(|heartbeat| {
-                heartbeat.stream_age_micros.is_none_or(|age| Duration::from_micros(age) >= grace)
-            });
+            let mirror = replica.instance;
+            let should_have_stream =
+                is_dialling && !replica.excluded && self.is_up_as(mirror, InstancePhase::Mirror);
 
-            if is_dialling && lacks_stream && !replica.excluded {
-                self.unlinked_since.entry(replica.instance).or_insert(now);
+            if should_have_stream && self.lacks_stream(mirror) {
+                self.unlinked_since.entry(mirror).or_insert(now);
             } else {
-                self.unlinked_since.remove(&replica.instance);
+                self.unlinked_since.remove(&mirror);
             }
         }
     }
 
-    /// Returns the last heartbeat of an instance that is up, and in this phase.
-    fn heartbeat_in(&self, instance: InstanceId, phase: InstancePhase) -> Option<Heartbeat> {
-        let heartbeat = self.observation(instance).filter(|it| it.health.is_up())?.last_heartbeat;
-        heartbeat.filter(|heartbeat| heartbeat.phase == phase)
+    /// Returns whether a mirror has reported that it does not hear its primary.
+    pub(super) fn lacks_stream(&self, mirror: InstanceId) -> bool {
+        let Some(heartbeat) = self.last_heartbeat(mirror) else { return false };
+        let grace = self.options().mirror_grace();
+        heartbeat.stream_age_micros.is_none_or(|age| Duration::from_micros(age) >= grace)
+    }
+
+    fn is_up_as(&self, instance: InstanceId, phase: InstancePhase) -> bool {
+        self.live_heartbeat(instance).is_some_and(|heartbeat| heartbeat.phase == phase)
+    }
+
+    fn progress(&self, instance: InstanceId) -> Option<ReplicaProgress> {
+        self.last_heartbeat(instance)?.progress
     }
 
     /// Returns whether the link between a mirror and its primary is broken.
@@ -412,15 +455,13 @@ impl Detection {
     /// Returns the mirror that, according to the primary, connects again and again. The primary
     /// must be in the recorded epoch.
     fn flapping_mirror(&self, config: &ShardConfig) -> Option<FlappingReplica> {
-        let heartbeat = self.observation(config.primary)?.last_heartbeat?;
+        let heartbeat = self.last_heartbeat(config.primary)?;
         if heartbeat.progress?.epoch == config.epoch { heartbeat.flapping } else { None }
     }
 
-    /// S6: returns whether a replica has said last that it may lack what it has acknowledged.
+    /// S6: returns whether a replica reports that it may lack log that it has acknowledged.
     pub(super) fn is_lost(&self, instance: InstanceId) -> bool {
-        let heartbeat =
-            self.observation(instance).and_then(|observation| observation.last_heartbeat);
-        heartbeat.and_then(|heartbeat| heartbeat.progress).is_some_and(|progress| progress.is_lost)
+        self.progress(instance).is_some_and(|progress| progress.is_lost)
     }
 
     /// S6: returns whether a replica is lost, or reports a log end below its durable floor. Reports
@@ -435,19 +476,17 @@ impl Detection {
             return true;
         }
 
-        let now = self.detector.awake();
-        let (known_floor, since) = self.floors.entry((shard, instance)).or_insert((floor, now));
-        if *known_floor != floor {
-            *known_floor = floor;
-            *since = now;
+        let latest = Learned { value: floor, at: self.detector.awake() };
+        let known = self.floors.entry((shard, instance)).or_insert(latest);
+        if known.value != floor {
+            *known = latest;
         }
-        if !self.detector.was_heard_after(instance, *since) {
+        if !self.detector.was_heard_after(instance, known.at) {
             return false;
         }
 
-        let progress =
-            self.observation(instance).and_then(|observation| observation.last_heartbeat?.progress);
-        let Some(progress) = progress else { return false };
+        // LSNs can be compared only within one epoch, because a new one may truncate the log.
+        let Some(progress) = self.progress(instance) else { return false };
         progress.epoch.number == floor.epoch && progress.durable < floor.lsn
     }
 
@@ -455,6 +494,34 @@ impl Detection {
     pub(super) fn deadline(&self) -> Option<Micros> {
         self.detector.deadline()
     }
+}
+
+/// Returns the instances that should run and are part of their shard's configuration. The replicas
+/// of the catalog are left out, because only an administrator activates a standby.
+fn instances_to_watch(
+    catalog: &ServedCatalog,
+    state: &CatalogState,
+) -> BTreeMap<InstanceId, ShardId> {
+    let running = state.instances.values().filter(|row| {
+        state.run_state.is_running() && row.shard.0 >= 0 && row.desired_state.should_run()
+    });
+    let configured = running.filter(|row| {
+        let config = catalog.config_in(state, row.shard);
+        config.is_some_and(|config| config.replica(row.instance).is_some())
+    });
+    configured.map(|row| (row.instance, row.shard)).collect()
+}
+
+/// Returns the watched instances that are not on the coordinator's host, each with its host.
+fn remote_instances<'a>(
+    catalog: &ServedCatalog,
+    state: &'a CatalogState,
+    watched: &BTreeMap<InstanceId, ShardId>,
+) -> Vec<(InstanceId, &'a str)> {
+    let own_host = state.row_of(catalog.identity().instance).map(|(_, row)| &row.host);
+    let rows = state.instances.values().filter(|row| watched.contains_key(&row.instance));
+    let remote = rows.filter(|row| Some(&row.host) != own_host);
+    remote.map(|row| (row.instance, row.host.as_str())).collect()
 }
 
 /// Returns the heartbeat request to an instance, unless its address is unknown.

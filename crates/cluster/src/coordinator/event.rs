@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::{ConfigVersion, Envelope, Message, ShardConfig};
-use outrigger_replica::internals::LinkId;
 use outrigger_replica::internals::voters::{RegisterValue, VoterChange};
+use outrigger_replica::internals::{Denial, LinkId};
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use crate::admin::OperationId;
@@ -124,8 +124,7 @@ pub enum Action {
     PartitionMapDecided {
         /// The `id` of the [`Input::SetPartitionMap`] that this answers.
         id: u64,
-        /// The error says why the map was not recorded.
-        result: Result<(), String>,
+        result: Result<(), Denial>,
     },
     /// Send a heartbeat request to an instance.
     Ping { address: String, ping: HeartbeatRequest },

@@ -1,14 +1,19 @@
 //! Expansion of the cluster: new shards on new hosts, and the rows that move to them.
+//!
+//! The coordinator only creates the shards, as [`super::operations`] directs. The service that owns
+//! the data moves the rows, and records its progress in the catalog's partition map. The operation
+//! waits until that map shows every shard in use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use outrigger_replica::internals::Denial;
 
 use super::event::Action;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::admin::{ClusterSpec, Wait, WaitProgress};
 use crate::archive::ArchiveSettings;
 use crate::catalog::addresses::at_present_addresses;
-use crate::catalog::tables::Instance;
 use crate::catalog::{CatalogState, Change, MoveProgress, PartitionMap};
 
 impl Coordinator {
@@ -17,18 +22,18 @@ impl Coordinator {
         &mut self,
         state: &CatalogState,
         spec: &ClusterSpec,
-    ) -> Result<Vec<Change>, String> {
+    ) -> Result<Vec<Change>, Denial> {
         self.creation_changes(missing_parts(state, spec)?)
     }
 
     /// Returns whether all planned shards exist, so that rows can be distributed over them.
     #[must_use]
     pub fn is_layout_complete(&self) -> bool {
-        let has_shard = |state: &CatalogState, row: &Instance| {
-            row.shard == CATALOG || state.shards.contains_key(&row.shard)
-        };
         self.batches.is_empty()
-            && self.catalog.read(|state| state.instances.values().all(|row| has_shard(state, row)))
+            && self.catalog.read(|state| {
+                let mut rows = state.instances.values();
+                rows.all(|row| row.shard == CATALOG || state.shards.contains_key(&row.shard))
+            })
     }
 
     /// Records a new partition map for the service.
@@ -41,13 +46,13 @@ impl Coordinator {
     ) {
         let change = Change::SetPartitionMap { expected, map };
         if !self.append(change, PendingRecord::PartitionMap { id }, out) {
-            let result = Err("the catalog accepts no changes at the moment".to_owned());
+            let result = Err("the catalog accepts no changes at the moment".into());
             out.push(Action::PartitionMapDecided { id, result });
         }
     }
 }
 
-/// Returns what an expansion waits for, unless every shard has its rows.
+/// Returns what an expansion waits for; `None` once every shard has its rows.
 pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
     match ArchiveSettings::of(state) {
         // The new shards of a second site get their rows from the log of its source.
@@ -73,12 +78,13 @@ pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
 }
 
 /// Checks whether an expansion may begin.
-pub(super) fn check_ready(state: &CatalogState) -> Result<(), String> {
+pub(super) fn check_ready(state: &CatalogState) -> Result<(), Denial> {
     if let Some(MoveProgress { moved, planned }) = state.move_progress() {
-        return Err(format!(
+        let text = format!(
             "an expansion is in progress: {moved} of {planned} buckets have moved; wait until it \
              is complete"
-        ));
+        );
+        return Err(text.into());
     }
 
     let lagging: Vec<_> = state
@@ -89,13 +95,13 @@ pub(super) fn check_ready(state: &CatalogState) -> Result<(), String> {
 
     if !lagging.is_empty() {
         let lagging = lagging.join(", ");
-        return Err(format!("not in sync: {lagging}; use `outrigger recover` first"));
+        return Err(format!("not in sync: {lagging}; use `outrigger recover` first").into());
     }
     Ok(())
 }
 
 /// Returns the parts of the specification that do not exist yet. Fails if they cannot be added.
-fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec, String> {
+fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec, Denial> {
     let mut rows = BTreeMap::new();
     for (dbid, row) in &spec.rows {
         match state.instances.get(dbid) {
@@ -106,17 +112,19 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
                 }
             }
             Some(_) => {
-                return Err(format!(
+                let text = format!(
                     "instance {dbid} exists already with another identity \
                      or content; plan the expansion again"
-                ));
+                );
+                return Err(text.into());
             }
             None if row.shard.0 < 0 || state.shards.contains_key(&row.shard) => {
-                return Err(format!(
+                let text = format!(
                     "content {} exists already, and an expansion only adds new ones; use \
                      `outrigger add-mirrors` to add its replica",
                     row.shard
-                ));
+                );
+                return Err(text.into());
             }
             None => {
                 rows.insert(*dbid, at_present_addresses(state, row));

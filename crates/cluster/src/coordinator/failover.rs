@@ -1,13 +1,24 @@
-//! Failure detection and failover of all shards.
+//! Automatic failover: from the health of a shard's replicas to a new primary.
 //!
-//! # Guarantees
-//! - Every action follows from [`crate::failover::decide_failover`]. The register checks it again when it is
-//!   applied (S3, S9), and epochs fence it.
-//! - A decision that cannot be recorded now is made again later.
+//! 1. [`super::detection`] declares the primary dead, which makes its shard due for a decision.
+//! 2. [`Coordinator::decide`] collects what is known about the replicas, and the pure function
+//!    [`decide_failover`] chooses a mirror of the in-sync set. Every commit has waited for that
+//!    mirror, so it has them all (S3).
+//! 3. [`Coordinator::fail_over`] proposes a configuration with the next epoch and that mirror as
+//!    primary. The catalog commits the proposal, and checks it again when it applies it, because
+//!    the old primary may have removed the mirror from the in-sync set just before.
+//! 4. [`super::connections`] sends the recorded configuration to the instances of the shard. The
+//!    mirror persists the new epoch and becomes primary, as `core/election.rs` in
+//!    [`outrigger_replica`] describes.
 //!
-//! Instances without agents have no rows in the catalog. Their shards are watched through
-//! connections only, and an administrator fails them over.
+//! The old primary need not be dead for this to be safe. To commit, it needs either the mirror's
+//! acknowledgement, which a mirror in a later epoch refuses, or the mirror's removal from the
+//! in-sync set, which the catalog refuses.
+//!
+//! A decision that cannot be recorded now is made again later. Instances without agents have no
+//! rows in the catalog, so they are not watched, and an administrator fails them over.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outrigger_net::internals::rpc::{Encoding, Service};
@@ -18,13 +29,15 @@ use outrigger_wal::{InstanceId, ShardId};
 
 use super::catalog_writes::RETRY_PAUSE;
 use super::event::{Action, AlarmKind, Event};
+use super::replica_changes::with_exclusion;
 use super::served_catalog::ServedCatalog;
 use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::ClusterRunState;
 use crate::catalog::{CatalogError, Change};
+use crate::failover::detect::{DetectorInput, DiskVerdict, FailureReason, Health};
 use crate::failover::heartbeat::InstancePhase;
 use crate::failover::{
-    Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide_failover, detect,
+    Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide_failover,
 };
 
 impl Coordinator {
@@ -41,14 +54,11 @@ impl Coordinator {
             self.detection.watch(&self.connections, &self.catalog, self.now, out);
         }
 
-        self.detect(detect::DetectorInput::Tick, out);
+        self.detect(DetectorInput::Tick, out);
+        let due = self.take_due_shards(catalog_has_changed);
 
-        let mut due = self.detection.take_due();
-        if catalog_has_changed {
-            due.extend(self.catalog.read(|state| state.shards.keys().copied().collect::<Vec<_>>()));
-        }
-        due.extend(self.primary_changes.unsettled());
-
+        // The instances of a stopped cluster are down on purpose. An outdated catalog may name a
+        // mirror as in sync that no longer is.
         if !self.catalog.is_running() || self.is_outdated {
             self.primary_changes.clear();
             return;
@@ -64,8 +74,20 @@ impl Coordinator {
         }
     }
 
+    /// Returns the shards whose decision may have changed, through news of an instance, a change of
+    /// the catalog, or the passing of time.
+    fn take_due_shards(&mut self, catalog_has_changed: bool) -> BTreeSet<ShardId> {
+        let mut due = self.detection.take_due();
+        if catalog_has_changed {
+            self.catalog.read(|state| due.extend(state.shards.keys().copied()));
+        }
+        due.extend(self.primary_changes.unsettled());
+        due
+    }
+
+    /// Collects what is known about the replicas of a shard, and decides what to do about them.
     fn decide(&mut self, shard: ShardId) -> Decision {
-        // Reports count before they are recorded (S6).
+        // S6: a report that is not recorded yet already raises the durable floor of its replica.
         let Some(register) = self.reports.register(shard, &self.catalog) else {
             return Decision::Nothing;
         };
@@ -74,11 +96,10 @@ impl Coordinator {
         self.detection.track_links(config);
         let mut replicas = self.detection.replica_views(shard, config, &register);
         let isolated_for = self.detection.isolated_for(shard, self.is_isolated(shard, config));
-        for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {
-            primary.isolated_for = isolated_for;
-        }
-
         for replica in &mut replicas {
+            if replica.instance == config.primary {
+                replica.isolated_for = isolated_for;
+            }
             replica.may_be_rebuilding = self.primary_changes.may_be_rebuilding(replica.instance);
             replica.outage = self.detection.clock.outage(replica.instance, self.now);
         }
@@ -96,17 +117,14 @@ impl Coordinator {
     /// Returns whether a primary serves according to its heartbeats, but hears neither this
     /// coordinator nor a healthy mirror over TCP. It can then neither commit nor remove the mirror.
     fn is_isolated(&self, shard: ShardId, config: &ShardConfig) -> bool {
-        let heartbeat_of = |instance| self.detection.observation(instance)?.last_heartbeat;
-        let grace = self.detection.options().mirror_grace();
-        let lacks_stream = |mirror| {
-            let Some(heartbeat) = heartbeat_of(mirror) else { return false };
-            heartbeat.stream_age_micros.is_none_or(|age| Duration::from_micros(age) >= grace)
-        };
+        let is_cut_off =
+            !self.is_reachable(shard, config.primary) || self.removal_awaits_primary(shard);
+        let heartbeat = self.detection.last_heartbeat(config.primary);
+        let claims_to_serve = heartbeat.is_some_and(|last| last.phase == InstancePhase::Primary);
 
-        let is_cut_off = !self.is_reachable(shard, config.primary) || self.awaits_answer(shard);
-        let claims_to_serve = heartbeat_of(config.primary)
-            .is_some_and(|heartbeat| heartbeat.phase == InstancePhase::Primary);
-        is_cut_off && claims_to_serve && self.healthy_mirrors(shard, config).any(lacks_stream)
+        is_cut_off
+            && claims_to_serve
+            && self.healthy_mirrors(shard, config).any(|mirror| self.detection.lacks_stream(mirror))
     }
 
     fn execute(&mut self, shard: ShardId, decision: &Decision, out: &mut Vec<Action>) {
@@ -159,11 +177,10 @@ impl Coordinator {
         let Some(link) = self.connections.to(shard, config.primary) else { return };
 
         for mirror in mirrors.iter().filter(|mirror| config.is_member(**mirror)) {
-            let health = self.detection.observation(*mirror).map(|observation| observation.health);
-            if let Some(detect::Health::Dead { reason, .. }) = health
-                && matches!(reason, detect::FailureReason::Disk | detect::FailureReason::DiskError)
+            if let Some(Health::Dead { reason, .. }) = self.detection.health(*mirror)
+                && matches!(reason, FailureReason::Disk | FailureReason::DiskError)
             {
-                let body = detect::DiskVerdict(*mirror).encode().unwrap_or_default();
+                let body = DiskVerdict(*mirror).encode().unwrap_or_default();
                 let verdict = Message::Request { op: 0, service: Service::DiskVerdict, body };
                 self.send(link, verdict, out);
             }
@@ -188,10 +205,8 @@ impl Coordinator {
         }
 
         let seen = config.version;
-        let mut new = ShardConfig { version: seen.next(), ..config };
-        for replica in new.replicas.iter_mut().filter(|replica| replica.instance == mirror) {
-            replica.excluded = true;
-        }
+        let replicas = with_exclusion(&config, mirror, true);
+        let new = ShardConfig { version: seen.next(), replicas, ..config };
 
         let dbid = self.catalog.printed_dbid(mirror);
         let until = if self.outages.is_rejoining(mirror) {
@@ -206,31 +221,30 @@ impl Coordinator {
         let reports = self.reports.take_unrecorded(shard);
         let swap = Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };
         let note = Change::Note { dbid: self.catalog.dbid_of(mirror), text };
-        self.submit_changes(vec![swap, note], None, String::new(), out);
+        self.submit_changes(vec![swap, note], out);
     }
 
-    /// S3: proposes a configuration with the next epoch and this primary. The primary is notified
-    /// after it is recorded.
+    /// S3: proposes a configuration with the next epoch and `to` as primary. No instance learns of
+    /// it before the catalog has recorded it.
     fn fail_over(&mut self, shard: ShardId, to: InstanceId, out: &mut Vec<Action>) {
         if self.records.has_failover(shard) || self.primary_changes.is_backing_off(shard, self.now)
         {
             return;
         }
 
+        // The nonce tells this epoch from any other that gets the same number, as one could after
+        // the catalog has been restored from a disk snapshot.
         let nonce = self.random.u128(..);
         let Some(register) = self.reports.register(shard, &self.catalog) else { return };
         let Some(config) = register.config() else { return };
 
-        let stepped_down = matches!(
-            self.primary_changes.pending(shard, config.epoch),
-            Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
-        );
-        let new = if stepped_down {
+        let completes_switchover = self.primary_changes.has_stepped_down(shard, config.epoch);
+        let proposal = if completes_switchover {
             register.switchover(to, nonce)
         } else {
             register.promotion(to, nonce)
         };
-        let new = match new {
+        let new = match proposal {
             Ok(new) => new,
             Err(conflict) => {
                 tracing::debug!(%shard, %to, %conflict, "the register does not allow a promotion");
@@ -238,25 +252,27 @@ impl Coordinator {
             }
         };
 
-        let seen = config.version;
-        let epoch = config.epoch;
+        // The record carries the reports that the proposal is based on, so that the catalog checks
+        // it against the same durable floors (S6).
         let reports = self.reports.take_unrecorded(shard);
+        let seen = config.version;
         let change =
             Change::SwapConfig { shard, seen, new, proposer: Initiator::Coordinator, reports };
-
-        if self.append(change, PendingRecord::FailOver { shard }, out) {
-            if !stepped_down {
-                let change = PrimaryChange::Promotion { to, since: self.now };
-                self.primary_changes.start(shard, epoch, change);
-            }
-            out.push(Action::Event(Event::FailoverStarted { shard, to }));
-        } else {
+        if !self.append(change, PendingRecord::FailOver { shard }, out) {
             self.primary_changes.back_off(shard, self.now.plus(RETRY_PAUSE));
+            return;
         }
+
+        if !completes_switchover {
+            let change = PrimaryChange::Promotion { to, since: self.now };
+            self.primary_changes.start(shard, config.epoch, change);
+        }
+        out.push(Action::Event(Event::FailoverStarted { shard, to }));
     }
 
-    /// Handles the catalog's decision about a failover. After a concurrent change a new decision
-    /// follows at once. Any other refusal would repeat itself, so a pause follows.
+    /// Handles the catalog's decision about a failover. If another change of the shard came first,
+    /// the shard is decided again at once. Any other refusal would only repeat itself, so the next
+    /// attempt waits.
     pub(super) fn failover_decided(&mut self, shard: ShardId, result: &Result<(), CatalogError>) {
         let pause = match result {
             Ok(()) => {
@@ -269,7 +285,8 @@ impl Coordinator {
         self.primary_changes.back_off(shard, self.now.plus(pause));
     }
 
-    /// S9: asks the primary, directly or through its mirror, to switch over to `to`.
+    /// S9: asks the primary to switch over to `to`. The request is sent to `through`, which is
+    /// either the primary itself or a mirror that forwards it.
     pub(super) fn request_switchover(
         &mut self,
         shard: ShardId,
@@ -287,12 +304,13 @@ impl Coordinator {
         self.send(link, Message::Switchover { to, timeout_millis }, out);
     }
 
-    /// Stops the whole cluster: without mirrors it never serves only a part of the data.
+    /// Stops a cluster without mirrors after an instance has failed, so that it never serves only a
+    /// part of the data.
     fn shut_down(
         &mut self,
         shard: ShardId,
         instance: InstanceId,
-        reason: detect::FailureReason,
+        reason: FailureReason,
         out: &mut Vec<Action>,
     ) {
         if self.records.has_shutdown() || self.primary_changes.is_backing_off(shard, self.now) {
@@ -318,6 +336,7 @@ impl Coordinator {
     }
 }
 
+/// Describes one replica of a shard in a double fault, for the history.
 fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFault) -> String {
     let dbid = catalog.printed_dbid(replica.instance);
     let floor = catalog
@@ -326,9 +345,9 @@ fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFaul
     let sync = if replica.is_member { "in sync" } else { "not in sync" };
 
     let condition = match replica.health {
-        Some(detect::Health::Dead { reason, .. }) => reason.as_str(),
-        Some(detect::Health::Up) if catalog.is_primary(shard, replica.instance) => {
-            detect::FailureReason::NotServing.as_str()
+        Some(Health::Dead { reason, .. }) => reason.as_str(),
+        Some(Health::Up) if catalog.is_primary(shard, replica.instance) => {
+            FailureReason::NotServing.as_str()
         }
         _ => "not up",
     };

@@ -1,5 +1,10 @@
 //! Forced promotions: an administrator accepts data loss (S10).
 //!
+//! After a double fault no replica is certain to have every commit, so nothing is promoted
+//! automatically. An administrator can have the best log that is left promoted. If the old primary
+//! is another replica, it is first asked to step down, and the promotion is decided again when it
+//! has answered.
+//!
 //! # Guarantees
 //! - A forced promotion is refused while a member of the in-sync set is up, because no data need be
 //!   lost then.
@@ -11,7 +16,7 @@
 //!   fenced.
 //! - The history records how much may be lost.
 //!
-//! [`super::failover`] and [`super::commands`] have the promotions without data loss.
+//! [`super::failover`] and [`super::manual_promotion`] have the promotions without data loss.
 
 use std::cmp::Reverse;
 
@@ -45,24 +50,34 @@ impl Coordinator {
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
         let config = register.config().ok_or_else(|| no_shard(shard))?;
         self.check_logs_are_known(shard, config)?;
+        self.check_loss_is_needed(shard, config, &register)?;
 
-        let primary = config.primary;
-        let whole: Vec<_> = config.members().collect();
-        if let Some(whole) =
-            whole.into_iter().find(|at| self.may_serve(shard, *at, register.durable_floor(*at)))
-        {
-            return Err(format!(
-                "{} is in sync and up, so no data need be lost; promote without accepting a loss, \
-                 or wait",
-                self.catalog.name_of(whole)
-            )
-            .into());
-        }
         let to = self.best_log(shard, config, &register)?;
-        if loss == LossPolicy::Accepted && stepped_down_at.is_none() && to != primary {
+        let may_still_commit = loss == LossPolicy::Accepted && stepped_down_at.is_none();
+        if may_still_commit && to != config.primary {
             return self.request_step_down(requester, shard, config, to, out);
         }
         self.record_accepted_loss(requester, shard, to, stepped_down_at, &register, out)
+    }
+
+    /// Refuses while a member that has every commit is up.
+    fn check_loss_is_needed(
+        &mut self,
+        shard: ShardId,
+        config: &ShardConfig,
+        register: &Register,
+    ) -> Result<(), Denial> {
+        for member in config.members() {
+            if self.may_serve(shard, member, register.durable_floor(member)) {
+                let text = format!(
+                    "{} is in sync and up, so no data need be lost; promote without accepting a \
+                     loss, or wait",
+                    self.catalog.name_of(member)
+                );
+                return Err(text.into());
+            }
+        }
+        Ok(())
     }
 
     /// Returns the running replica with the best log. An intact primary is left out, because the
@@ -76,16 +91,15 @@ impl Coordinator {
         let primary = config.primary;
         let has_lost_data =
             self.detection.is_below_floor(shard, primary, register.durable_floor(primary));
-        let is_candidate = |at: &InstanceId| *at != primary || has_lost_data;
-        let is_healthy = |at: InstanceId| {
-            let known = self.detection.observation(at);
-            self.is_reachable(shard, at) && known.is_none_or(|known| !known.health.is_dead())
-        };
+        let replicas = config.replicas.iter().map(|replica| replica.instance);
+        let candidates = replicas.filter(|instance| *instance != primary || has_lost_data);
 
-        let candidates =
-            config.replicas.iter().map(|replica| replica.instance).filter(is_candidate);
-        let ranked = candidates
-            .filter_map(|at| Some((self.reports.rank(shard, at)?, is_healthy(at), Reverse(at))));
+        // Of two equal logs the healthy replica wins, and then the one with the lower id.
+        let ranked = candidates.filter_map(|instance| {
+            let is_healthy =
+                self.is_reachable(shard, instance) && !self.detection.is_dead(instance);
+            Some((self.reports.rank(shard, instance)?, is_healthy, Reverse(instance)))
+        });
         match ranked.max() {
             Some((_, true, Reverse(best))) => Ok(best),
             Some((_, false, Reverse(best))) => Err(not_ready(format!(
@@ -125,7 +139,7 @@ impl Coordinator {
     fn may_answer(&self, shard: ShardId, instance: InstanceId) -> bool {
         use FailureReason::{Exited, Refused, Silent};
 
-        match self.detection.observation(instance).map(|observation| observation.health) {
+        match self.detection.health(instance) {
             None | Some(Health::Dead { reason: Exited | Refused | Silent, .. }) => {
                 self.is_reachable(shard, instance)
             }
@@ -144,19 +158,18 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
         let config = register.config().ok_or_else(|| no_shard(shard))?;
-        let (of, end) = self.current_end(shard, to)?;
-        let reported = config
-            .replicas
-            .iter()
-            .map(|replica| register.durable_floor(replica.instance).lsn)
-            .max();
+        let log_end = self.current_end(shard, to)?;
+        let floors =
+            config.replicas.iter().map(|replica| register.durable_floor(replica.instance).lsn);
+        let reported = floors.max().unwrap_or_default();
+        let loss = describe_loss(log_end, config.epoch, stepped_down_at, reported);
 
-        let what =
-            describe_loss(of, end, config.epoch, stepped_down_at, reported.unwrap_or_default());
         let seen = config.version;
         let nonce = self.random.u128(..);
-        let mut new =
-            register.accept_loss(to, nonce, end).map_err(|conflict| conflict.to_string())?;
+        let mut new = register
+            .accept_loss(to, nonce, log_end.lsn)
+            .map_err(|conflict| conflict.to_string())?;
+        // The lost log may have moved buckets, so the shard has to check again which ones it owns.
         if self.catalog.read(|state| state.has_expanded) {
             new.recheck_epoch = new.epoch.number;
         }
@@ -165,7 +178,7 @@ impl Coordinator {
             .decide(seen, &new, Initiator::Operator, self.catalog.rules())
             .map_err(|conflict| conflict.to_string())?;
 
-        let text = format!("data loss is accepted for contentid {shard}: {what}");
+        let text = format!("data loss is accepted for contentid {shard}: {loss}");
         self.add_history(self.catalog.dbid_of(to), text, out);
         let reports = self.reports.take_unrecorded(shard);
         let change =
@@ -180,15 +193,15 @@ impl Coordinator {
 
     /// Returns whether an instance may serve without data loss, now or soon: it is alive, and its
     /// log is complete.
-    fn may_serve(&mut self, shard: ShardId, at: InstanceId, floor: DurableMark) -> bool {
+    fn may_serve(&mut self, shard: ShardId, instance: InstanceId, floor: DurableMark) -> bool {
         let config = self.catalog.config(shard);
-        let lives = match self.detection.observation(at) {
-            Some(known) => !known.health.is_dead(),
-            None => self.is_reachable(shard, at),
+        let is_alive = match self.detection.health(instance) {
+            Some(health) => !health.is_dead(),
+            None => self.is_reachable(shard, instance),
         };
-        lives
-            && !self.detection.is_below_floor(shard, at, floor)
-            && !config.is_some_and(|config| self.detection.is_idle(shard, at, &config))
+        is_alive
+            && !self.detection.is_below_floor(shard, instance, floor)
+            && !config.is_some_and(|config| self.detection.is_idle(shard, instance, &config))
     }
 
     /// Asks a reachable old primary to step down first. After that it commits nothing more that
@@ -209,7 +222,7 @@ impl Coordinator {
         let epoch = config.epoch;
         let link = self.connections.to(shard, primary);
         let link = link.filter(|_| self.is_reachable(shard, primary));
-        let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
+        let Some(link) = link else { return Err(self.not_stepped_down(primary)) };
 
         let timeout = self.catalog.settings().switchover_timeout;
         let deadline = self.now.plus(timeout.saturating_mul(2));
@@ -235,68 +248,65 @@ impl Coordinator {
                 Some(at) if is_current => {
                     self.promote_with_loss(requester, shard, loss, Some(at), out)
                 }
-                _ => Err(self.not_stepped_down(request.primary).into()),
+                _ => Err(self.not_stepped_down(request.primary)),
             };
-            if let Err(text) = result {
-                self.deny(requester, text, out);
+            if let Err(denial) = result {
+                self.deny(requester, denial, out);
             }
         }
     }
 
     /// S10: returns the epoch and LSN at which the log of a replica ends now. Earlier reports do
     /// not count: after a rebuild the log may end lower, and the durable floor would be wrong.
-    fn current_end(&self, shard: ShardId, at: InstanceId) -> Result<(u64, Lsn), Denial> {
-        self.reports.log_end(shard, at).ok_or_else(|| {
+    fn current_end(&self, shard: ShardId, instance: InstanceId) -> Result<DurableMark, Denial> {
+        self.reports.log_end(shard, instance).ok_or_else(|| {
             not_ready(format!(
                 "{} has not reported yet where its log of content {shard} ends; try again",
-                self.catalog.name_of(at)
+                self.catalog.name_of(instance)
             ))
         })
     }
 
-    fn not_stepped_down(&self, primary: InstanceId) -> String {
-        format!(
+    fn not_stepped_down(&self, primary: InstanceId) -> Denial {
+        Denial::from(format!(
             "the old primary {} has not answered that it stepped down, so its further commits \
              would be lost too; stop it, and use --old-primary-is-fenced",
             self.catalog.name_of(primary)
-        )
+        ))
     }
 }
 
-/// Replicas connect and report a moment after a coordinator's start, so the command asks again.
+/// Returns a denial after which the command asks again, because replicas connect and report only a
+/// moment after a coordinator has started.
 const fn not_ready(text: String) -> Denial {
     Denial { reason: DenialReason::NotReady, text }
 }
 
-/// Describes the possible data loss if a log ends at `end` in the history of epoch `of`. The
-/// description is exact if the old primary has reported its commit LSN.
+/// Describes what may be lost if a log that ends at `log_end` is promoted. The description is exact
+/// if the old primary has stepped down. Otherwise the highest `reported` LSN has to do.
 fn describe_loss(
-    of: u64,
-    end: Lsn,
+    log_end: DurableMark,
     recorded: Epoch,
     stepped_down_at: Option<Lsn>,
     reported: Lsn,
 ) -> String {
+    let DurableMark { epoch, lsn: end } = log_end;
     let until = match stepped_down_at {
         Some(at) => format!("up to LSN {at}, where the old primary stepped down"),
-        None => {
-            format!(
-                "up to LSN {reported}, the highest reported one; commits after that are not \
-                     known"
-            )
-        }
+        None => format!(
+            "up to LSN {reported}, the highest reported one; commits after that are not known"
+        ),
     };
 
-    let most = stepped_down_at.unwrap_or(reported);
-    if of < recorded.number {
-        // LSNs of different histories cannot be compared: the replica may have log that a later
-        // epoch truncated.
+    // LSNs of different histories cannot be compared: the replica may have log that a later epoch
+    // truncated.
+    if epoch < recorded.number {
         return format!(
-            "the replica has the log of epoch {of} up to LSN {end}; lost are the commits after \
+            "the replica has the log of epoch {epoch} up to LSN {end}; lost are the commits after \
              the start of the next epoch, or after that LSN, {until}"
         );
     }
 
-    let bytes = most.since(end);
+    let bytes = stepped_down_at.unwrap_or(reported).since(end);
     format!("at most {bytes} bytes of log are lost: the commits after LSN {end}, {until}")
 }

@@ -52,27 +52,37 @@ impl Coordinator {
             Some(peer) => fence(&self.catalog, &peer, &envelope)
                 .and_then(|()| self.handle_message(link, peer, &envelope, message, out)),
         };
-        let Err(Refusal { reason, text, contradicts_catalog }) = result else { return };
+        let Err(refusal) = result else { return };
 
-        if contradicts_catalog {
-            let kind = match reason {
-                RefusalReason::StaleVersion | RefusalReason::StaleEpoch => AlarmKind::Superseded,
-                _ => AlarmKind::Other,
-            };
-
-            // An instance that is ahead proves that the catalog lacks changes. An epoch with the
-            // same number and another nonce does not.
-            if reason != RefusalReason::EpochConflict {
-                self.is_outdated = true;
-            }
-
-            self.note_contradiction(sender, &envelope, out);
-            out.push(Action::Event(Event::Alarm { kind, text: text.clone() }));
+        if refusal.contradicts_catalog {
+            self.handle_contradiction(sender, &envelope, &refusal, out);
         }
-
-        self.refuse(link, &envelope, reason, text, out);
+        self.refuse(link, &envelope, refusal.reason, refusal.text, out);
     }
 
+    /// Raises an alarm about an instance that knows something that the catalog does not.
+    fn handle_contradiction(
+        &mut self,
+        sender: InstanceId,
+        envelope: &Envelope,
+        refusal: &Refusal,
+        out: &mut Vec<Action>,
+    ) {
+        // An instance that is ahead proves that the catalog lacks changes. An epoch with the same
+        // number and another nonce does not.
+        if refusal.reason != RefusalReason::EpochConflict {
+            self.is_outdated = true;
+        }
+        self.note_contradiction(sender, envelope, out);
+
+        let kind = match refusal.reason {
+            RefusalReason::StaleVersion | RefusalReason::StaleEpoch => AlarmKind::Superseded,
+            _ => AlarmKind::Other,
+        };
+        out.push(Action::Event(Event::Alarm { kind, text: refusal.text.clone() }));
+    }
+
+    /// Checks the first message of a connection, and admits its sender.
     fn handle_hello(
         &mut self,
         link: LinkId,
@@ -98,6 +108,7 @@ impl Coordinator {
                     return refuse(RefusalReason::WrongShard, text);
                 }
 
+                // A client need not know the exact id, which changes with each generation.
                 if envelope.cluster.accepts(identity.cluster) {
                     envelope.cluster = identity.cluster;
                 }
@@ -123,29 +134,34 @@ impl Coordinator {
         let peer = Peer { role, shard, instance: from, session };
         fence(&self.catalog, &peer, &envelope)?;
 
-        if role == Role::Instance {
-            // Only the newest connection of an instance counts.
-            if let Some(old_link) = self.connections.to(shard, from) {
-                self.close_link(old_link, out);
-            }
-            out.push(Action::Event(Event::InstanceConnected { shard, instance: from }));
-        }
-
-        self.connections.insert(link, peer, self.now);
         let welcome = Message::Welcome {
             from: identity.instance,
             protocol: chosen.protocol,
             capabilities: Capabilities::CURRENT,
             history: History::default(),
         };
+        self.admit(link, peer, welcome, out);
+        Ok(())
+    }
+
+    fn admit(&mut self, link: LinkId, peer: Peer, welcome: Message, out: &mut Vec<Action>) {
+        let Peer { role, shard, instance, .. } = peer;
+        if role == Role::Instance {
+            // Only the newest connection of an instance counts.
+            if let Some(old_link) = self.connections.to(shard, instance) {
+                self.close_link(old_link, out);
+            }
+            out.push(Action::Event(Event::InstanceConnected { shard, instance }));
+        }
+
+        self.connections.insert(link, peer, self.now);
         self.send(link, welcome, out);
 
         // ORDER: detection comes after the welcome, because it may send a heartbeat request over
         // the connection.
         if role == Role::Instance {
-            self.detect(detect::DetectorInput::Connected { instance: from }, out);
+            self.detect(detect::DetectorInput::Connected { instance }, out);
         }
-        Ok(())
     }
 
     /// Refuses a message, and closes its connection.
@@ -193,9 +209,22 @@ fn log_of(catalog: &ServedCatalog, shard: ShardId, instance: InstanceId) -> Resu
 
 /// S0: checks the envelope of a message.
 fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<(), Refusal> {
+    check_destination(catalog, peer, envelope)?;
+    if peer.role == Role::Instance {
+        check_not_ahead(catalog, peer, envelope)?;
+    }
+    Ok(())
+}
+
+/// Refuses a message that is meant for another cluster, shard or session.
+fn check_destination(
+    catalog: &ServedCatalog,
+    peer: &Peer,
+    envelope: &Envelope,
+) -> Result<(), Refusal> {
     let cluster = catalog.identity().cluster;
-    let is_welcome_client = peer.role != Role::Instance && envelope.cluster.accepts(cluster);
-    if envelope.cluster != cluster && !is_welcome_client {
+    let is_accepted_client = peer.role != Role::Instance && envelope.cluster.accepts(cluster);
+    if envelope.cluster != cluster && !is_accepted_client {
         let text = format!("this is cluster {cluster}, not {}", envelope.cluster);
         return refuse(RefusalReason::WrongCluster, text);
     }
@@ -209,11 +238,15 @@ fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<()
             "the message belongs to another session".to_owned(),
         );
     }
+    Ok(())
+}
 
-    if peer.role != Role::Instance {
-        return Ok(());
-    }
-
+/// Refuses an instance that knows a coordinator, configuration or epoch that the catalog does not.
+fn check_not_ahead(
+    catalog: &ServedCatalog,
+    peer: &Peer,
+    envelope: &Envelope,
+) -> Result<(), Refusal> {
     let own = catalog.epoch_number();
     let advice = OUTDATED_CATALOG;
     if envelope.coordinator_epoch > own {

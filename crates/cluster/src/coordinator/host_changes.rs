@@ -33,7 +33,7 @@ impl Coordinator {
         }
 
         let text = format!("host {host} {} vote", if votes { "gets a" } else { "loses its" });
-        self.submit_changes(vec![set_should_vote(host, Some(votes))], Some(requester), text, out);
+        self.submit_and_answer(vec![set_should_vote(host, Some(votes))], requester, text, out);
     }
 
     /// Removes a host that has no replicas.

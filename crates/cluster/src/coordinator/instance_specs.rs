@@ -1,10 +1,13 @@
 //! Derives the specifications of all instances from the catalog.
 //!
-//! A cluster-wide stop has an order: primaries, mirrors, the standby, the coordinator.
-//! [`crate::catalog`] has the desired state of each instance.
+//! A specification is mostly a copy of the instance's row. Its order may differ from the row's in
+//! two ways. The configuration of the shard overrides an order that has become harmful or
+//! pointless, such as the removal of a replica that is primary by now. And while the cluster shuts
+//! down, the instances are stopped in stages: primaries, mirrors, the standby, the coordinator.
 
 use std::collections::BTreeMap;
 
+use outrigger_net::ShardConfig;
 use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{InstanceId, LogId, Micros};
 
@@ -31,8 +34,16 @@ enum ShutdownStage {
     Coordinator,
 }
 
+/// What an agent is told to do with an instance.
+#[derive(Clone, Copy, Debug)]
+struct Order {
+    state: DesiredState,
+    /// An agent carries out each run number only once.
+    run: u64,
+}
+
 /// What the specifications depend on.
-struct Source<'a> {
+struct SpecBuilder<'a> {
     catalog: &'a ServedCatalog,
     state: &'a CatalogState,
     agents: &'a Agents,
@@ -51,16 +62,19 @@ pub(super) fn derive(
 ) -> HostSpecs {
     let stage = shutdown_stage(catalog, now, state, agents, stops_coordinator);
     let coordinators = coordinators(state, catalog.identity().instance);
-    let source = Source { catalog, state, agents, stage, coordinators };
-    let mut specs: BTreeMap<&String, BTreeMap<_, _>> =
-        state.hosts.keys().map(|host| (host, BTreeMap::new())).collect();
+    let builder = SpecBuilder { catalog, state, agents, stage, coordinators };
 
+    // A host without instances gets an empty list, which still carries the catalog backup.
+    let mut specs: HostSpecs =
+        state.hosts.keys().map(|host| (host.clone(), BTreeMap::new())).collect();
     for (dbid, row) in &state.instances {
-        if let (Some(spec), Some(specs)) = (source.spec(*dbid, row), specs.get_mut(&row.host)) {
-            specs.insert(*dbid, spec);
+        if let Some(on_host) = specs.get_mut(&row.host)
+            && let Some(spec) = builder.spec(*dbid, row)
+        {
+            on_host.insert(*dbid, spec);
         }
     }
-    specs.into_iter().map(|(host, specs)| (host.clone(), specs)).collect()
+    specs
 }
 
 /// Returns the addresses of all coordinators, the acting one first.
@@ -117,7 +131,7 @@ fn shutdown_stage(
     }
 }
 
-impl Source<'_> {
+impl SpecBuilder<'_> {
     fn own_instance(&self) -> InstanceId {
         self.catalog.identity().instance
     }
@@ -138,7 +152,7 @@ impl Source<'_> {
         };
 
         let config = self.catalog.config_in(self.state, row.shard);
-        let source = config.and_then(|config| config.replica(config.primary));
+        let primary = config.and_then(|config| config.replica(config.primary));
         let voters = if is_catalog { self.catalog.voters().to_vec() } else { Vec::new() };
 
         // A shard that was restored from an archive would refuse to begin empty.
@@ -148,9 +162,9 @@ impl Source<'_> {
         });
         let settings = settings.map(|(name, value)| (name.clone(), *value)).collect();
 
-        let (wanted, run) = self.desired_state(dbid, row)?;
+        let order = self.order(dbid, row)?;
         let is_unlisted = config.is_some_and(|config| config.replica(row.instance).is_none());
-        if is_catalog && wanted.should_run() && is_unlisted {
+        if is_catalog && order.state.should_run() && is_unlisted {
             // ORDER: the voters add the replica to the configuration first. Before that it would
             // find itself missing there, and exit.
             return None;
@@ -163,73 +177,83 @@ impl Source<'_> {
             segment_bytes,
             addresses: row.addresses.clone(),
             data_dir: row.data_dir.clone(),
-            desired_state: wanted,
-            run,
+            desired_state: order.state,
+            run: order.run,
             coordinators: self.coordinators.clone(),
             voters,
-            source: source.map(|replica| replica.addresses.clone()).unwrap_or_default(),
+            source: primary.map(|replica| replica.addresses.clone()).unwrap_or_default(),
             max_rate_bytes: row.max_rate_bytes,
             settings,
             program: self.state.hosts.get(&row.host)?.program.clone(),
         })
     }
 
-    /// Returns the present desired state of an instance, and its number.
-    fn desired_state(&self, dbid: Dbid, row: &Instance) -> Option<(DesiredState, u64)> {
-        let stage = self.stage;
+    /// Returns the order for an instance; `None` if it keeps its present one.
+    fn order(&self, dbid: Dbid, row: &Instance) -> Option<Order> {
         let config = self.catalog.config_in(self.state, row.shard);
         let is_primary = config.is_some_and(|config| config.primary == row.instance);
         let is_listed = config.is_some_and(|config| config.replica(row.instance).is_some());
-        let is_needed = config.is_some_and(|config| !config.may_rebuild(row.instance));
-        let is_unborn = row.shard != CATALOG && config.is_some_and(|it| it.epoch.number == 0);
-        let agent_run = self.agents.last_status(dbid, row).map_or(0, |status| status.run);
 
-        // An administrator may have started or stopped a coordinator at its agent since.
-        let run = if row.shard == CATALOG { row.run.max(agent_run) } else { row.run };
-        let wanted = match row.desired_state {
-            // ORDER: the replica leaves the in-sync set, then the configuration. Its data is
-            // removed last, under a higher number than the one that stops it.
-            DesiredState::Removed if is_listed && !is_primary => {
-                let mut stop_run = row.run.saturating_sub(1);
-                if row.shard == CATALOG {
-                    stop_run = stop_run.max(agent_run);
-                }
-                return Some((DesiredState::Down, stop_run));
-            }
+        // ORDER: a removed replica leaves the in-sync set, then the configuration. Until then it is
+        // only stopped, under a lower run number than the one that removes its data.
+        if row.desired_state == DesiredState::Removed && is_listed && !is_primary {
+            let run = self.run_number(dbid, row, row.run.saturating_sub(1));
+            return Some(Order { state: DesiredState::Down, run });
+        }
+
+        let run = self.run_number(dbid, row, row.run);
+        let order = Order { state: self.desired_state(row, config), run };
+        if self.stage == ShutdownStage::Up || order.state == DesiredState::Removed {
+            Some(order)
+        } else if row.shard == CATALOG {
+            self.coordinator_order_in_shutdown(row, run)
+        } else if is_primary || self.stage >= ShutdownStage::Mirrors {
+            // A start is recorded before the cluster runs. The stop must not use up the run number
+            // of that start, so it takes the one that the agent has already carried out.
+            let status = self.agents.last_status(dbid, row)?;
+            Some(Order { state: DesiredState::Down, run: run.min(status.run) })
+        } else {
+            Some(order)
+        }
+    }
+
+    /// Returns the `recorded` run number. For a coordinator, the agent's may be higher, because an
+    /// administrator can start and stop it there.
+    fn run_number(&self, dbid: Dbid, row: &Instance, recorded: u64) -> u64 {
+        match self.agents.last_status(dbid, row) {
+            Some(status) if row.shard == CATALOG => recorded.max(status.run),
+            _ => recorded,
+        }
+    }
+
+    /// Returns the desired state in a row, unless the shard's configuration has overtaken it.
+    fn desired_state(&self, row: &Instance, config: Option<&ShardConfig>) -> DesiredState {
+        let is_primary = config.is_some_and(|config| config.primary == row.instance);
+        let is_data_needed = config.is_some_and(|config| !config.may_rebuild(row.instance));
+        let has_never_served =
+            row.shard != CATALOG && config.is_some_and(|config| config.epoch.number == 0);
+
+        match row.desired_state {
+            // It was promoted just as its removal was recorded.
             DesiredState::Removed if is_primary => DesiredState::Up,
             // A standby that was to be stopped has been activated since.
             DesiredState::Down if row.instance == self.own_instance() => DesiredState::Up,
             // The rebuild is complete: the replica is in sync.
-            DesiredState::Rebuild(_) if is_needed => DesiredState::Up,
+            DesiredState::Rebuild(_) if is_data_needed => DesiredState::Up,
             // A shard that has never had a primary holds nothing. The order to create this replica
             // may have been replaced before its agent could carry it out.
-            DesiredState::Up if is_unborn => DesiredState::New,
+            DesiredState::Up if has_never_served => DesiredState::New,
             wanted => wanted,
+        }
+    }
+
+    /// The standby and the coordinator stop last, and keep their present orders until then.
+    fn coordinator_order_in_shutdown(&self, row: &Instance, run: u64) -> Option<Order> {
+        let must_stop = if row.instance == self.own_instance() {
+            self.stage == ShutdownStage::Coordinator
+        } else {
+            self.stage >= ShutdownStage::Standby
         };
-        if stage == ShutdownStage::Up || wanted == DesiredState::Removed {
-            return Some((wanted, run));
-        }
-
-        if row.shard == CATALOG {
-            let must_stop = if row.instance == self.own_instance() {
-                stage == ShutdownStage::Coordinator
-            } else {
-                stage >= ShutdownStage::Standby
-            };
-
-            // While the other instances stop, the coordinator and the standby remain as
-            // administrators want them.
-            return if must_stop { Some((DesiredState::Down, run)) } else { None };
-        }
-
-        let must_stop = is_primary || stage >= ShutdownStage::Mirrors;
-        if !must_stop {
-            return Some((wanted, run));
-        }
-
-        // A number that was not carried out yet stays reserved for its purpose. A start is recorded
-        // before the cluster runs, and a stop must not use up its number.
-        let status = self.agents.last_status(dbid, row)?;
-        Some((DesiredState::Down, run.min(status.run)))
+        must_stop.then_some(Order { state: DesiredState::Down, run })
     }
 }

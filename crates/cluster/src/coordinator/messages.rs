@@ -1,4 +1,8 @@
 //! The messages of admitted peers, and what the coordinator sends them.
+//!
+//! An instance reads its configuration, asks to change it by compare-and-swap, reports its
+//! progress, and answers heartbeat requests. Requests of administrators and clients go on to
+//! [`super::commands`]. Every message has passed the fence in [`super::handshake`] before.
 
 use bytes::Bytes;
 use outrigger_net::internals::rpc::Service;
@@ -14,7 +18,7 @@ use super::mirror_removals::CHECK_OP;
 use super::replica_reports::ReportedProgress;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::catalog::Change;
-use crate::failover::detect;
+use crate::failover::detect::DetectorInput;
 use crate::failover::heartbeat::Heartbeat;
 
 /// An instance's request to replace the configuration that it has `seen`.
@@ -53,29 +57,19 @@ impl Coordinator {
                 let requester = Requester { link, op };
                 self.request_swap(SwapRequest { requester, shard, instance, seen, new }, out);
             }
-            // The epoch already tells that the log was truncated: it outdates earlier reports.
+            // A truncation of the log needs no handling, because a report from a later epoch
+            // replaces all earlier ones.
             (Role::Instance, Message::Report { log_epoch, durable, commit, applied, .. }) => {
                 let epoch = envelope.epoch.number;
                 let progress = ReportedProgress { epoch, log_epoch, durable, commit, applied };
-                self.compare_report(shard, instance, progress, out);
-                if !self.reports.record(shard, instance, progress, &self.catalog, self.now) {
-                    self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
-                }
+                self.handle_report(shard, instance, progress, out);
             }
             (Role::Instance, Message::Response { op: CHECK_OP, .. }) => {
                 self.primary_answered(link, shard, out);
             }
-            // An answer to a heartbeat request, see `detect`.
-            (Role::Instance, Message::Response { body, .. }) => match Heartbeat::decode(&body) {
-                Ok(heartbeat) => {
-                    self.detection.heard_over_link(instance);
-                    self.detect(
-                        detect::DetectorInput::Heartbeat { from: instance, heartbeat },
-                        out,
-                    );
-                }
-                Err(error) => tracing::debug!(%instance, %error, "received an invalid heartbeat"),
-            },
+            (Role::Instance, Message::Response { body, .. }) => {
+                self.handle_heartbeat(instance, &body, out)
+            }
             (Role::Instance, Message::SteppedDown { epoch, at }) => {
                 if self.catalog.config(shard).is_some_and(|config| config.epoch == epoch) {
                     self.primary_changes.stepped_down(shard, epoch);
@@ -96,44 +90,76 @@ impl Coordinator {
         Ok(())
     }
 
+    fn handle_report(
+        &mut self,
+        shard: ShardId,
+        instance: InstanceId,
+        progress: ReportedProgress,
+        out: &mut Vec<Action>,
+    ) {
+        self.compare_report(shard, instance, progress, out);
+        if !self.reports.record(shard, instance, progress, &self.catalog, self.now) {
+            self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
+        }
+    }
+
+    /// Handles the answer to a heartbeat request that [`Self::detect`] sent over the connection.
+    fn handle_heartbeat(&mut self, instance: InstanceId, body: &Bytes, out: &mut Vec<Action>) {
+        match Heartbeat::decode(body) {
+            Ok(heartbeat) => {
+                self.detection.heard_over_link(instance);
+                self.detect(DetectorInput::Heartbeat { from: instance, heartbeat }, out);
+            }
+            Err(error) => tracing::debug!(%instance, %error, "received an invalid heartbeat"),
+        }
+    }
+
     /// Decides a compare-and-swap request. One that cannot win is answered at once, every other one
     /// after the catalog has decided it.
     pub(super) fn swap_config(&mut self, swap: SwapRequest, out: &mut Vec<Action>) {
+        // Only the voters change the configuration of the catalog.
+        if swap.shard == CATALOG {
+            return;
+        }
+        if let Some(won) = self.known_swap_result(&swap) {
+            self.send_swap_result(swap.requester, swap.shard, won, out);
+            return;
+        }
+
         let SwapRequest { requester, shard, instance, seen, new } = swap;
-        if shard == CATALOG {
-            // Only the voters change the configuration of the catalog.
-            return;
-        }
-
-        let proposer = Initiator::Instance(instance);
-        let rules = self.catalog.rules();
-        let early_result = self.catalog.read(|state| {
-            let register = state.shards.get(&shard).map(|row| &row.register)?;
-            if register.is_recorded(&new) {
-                return Some(true);
-            }
-
-            // The applied version only increases: a request that cannot win now cannot win later.
-            let Err(conflict) = register.decide(seen, &new, proposer, rules) else { return None };
-            tracing::debug!(%shard, %instance, %conflict, "an instance proposed a \
-                                                           configuration change that cannot win");
-            Some(false)
-        });
-
-        if let Some(won) = early_result {
-            self.send_swap_result(requester, shard, won, out);
-            return;
-        }
         if self.records.redirect_swap(requester, shard, &new) {
             return;
         }
 
         let reports = self.reports.take_unrecorded(shard);
+        let proposer = Initiator::Instance(instance);
         let change = Change::SwapConfig { shard, seen, new: new.clone(), proposer, reports };
 
         // If the record cannot be appended, the request remains unanswered, and the instance
         // repeats it.
         self.append(change, PendingRecord::Swap { requester, shard, new }, out);
+    }
+
+    /// Returns whether a request has won, if the applied catalog already settles that.
+    fn known_swap_result(&self, swap: &SwapRequest) -> Option<bool> {
+        let &SwapRequest { shard, instance, seen, ref new, .. } = swap;
+        let rules = self.catalog.rules();
+        self.catalog.read(|state| {
+            // The instance repeats a request whose answer was lost.
+            let register = &state.shards.get(&shard)?.register;
+            if register.is_recorded(new) {
+                return Some(true);
+            }
+
+            // The applied version only increases: a request that cannot win now cannot win later.
+            let conflict =
+                register.decide(seen, new, Initiator::Instance(instance), rules).err()?;
+            tracing::debug!(
+                %shard, %instance, %conflict,
+                "an instance proposed a configuration change that cannot win"
+            );
+            Some(false)
+        })
     }
 
     pub(super) fn send_swap_result(
@@ -173,7 +199,7 @@ impl Coordinator {
 
         out.push(Action::Event(Event::InstanceDisconnected { shard, instance }));
         self.reports.forget_log_end(shard, instance);
-        self.detect(detect::DetectorInput::Disconnected { instance }, out);
+        self.detect(DetectorInput::Disconnected { instance }, out);
     }
 
     /// Returns whether an instance is connected and was heard recently.
@@ -183,7 +209,7 @@ impl Coordinator {
 
     /// Passes an event to failure detection. An instance that does not answer datagrams gets its
     /// heartbeat requests over its connection, too: a firewall or a wrong name is no failure.
-    pub(super) fn detect(&mut self, event: detect::DetectorInput, out: &mut Vec<Action>) {
+    pub(super) fn detect(&mut self, event: DetectorInput, out: &mut Vec<Action>) {
         let earlier_actions = out.len();
         self.detection.step(event, &self.catalog, self.now, out);
 
@@ -204,12 +230,12 @@ impl Coordinator {
         }
     }
 
-    /// Handles the answer of a host that no process listens on an instance's port for datagrams. It
-    /// means nothing while the instance is connected.
+    /// Handles a host's answer that nothing listens for datagrams on an instance's port. While the
+    /// instance is connected its process exists, so a firewall must have sent that answer.
     pub(super) fn datagram_refused(&mut self, instance: InstanceId, out: &mut Vec<Action>) {
         let shard = self.detection.shard_of(instance);
         if shard.is_none_or(|shard| self.connections.to(shard, instance).is_none()) {
-            self.detect(detect::DetectorInput::ConnectionRefused { instance }, out);
+            self.detect(DetectorInput::ConnectionRefused { instance }, out);
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A primary that sends but does not receive takes its mirrors for lost. Their removal would leave
 //! no replica that can replace it. So the request is decided only after the primary has answered a
-//! heartbeat request on the same connection. Safety does not depend on this: a request may be late.
+//! heartbeat request on the same connection. This only protects availability: the catalog
+//! decides the request by the same rules, however late it arrives.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +52,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether the primary has not answered on a connection that is still open.
-    pub(super) fn awaits_answer(&self, shard: ShardId) -> bool {
+    /// Returns whether a removal waits for a primary that has not answered on its open connection.
+    pub(super) fn removal_awaits_primary(&self, shard: ShardId) -> bool {
         self.mirror_removals.get(&shard).is_some_and(|swap| {
             self.connections.peer(swap.requester.link).is_some()
                 && self.catalog.config(shard).is_some_and(|config| config.version == swap.seen)

@@ -1,9 +1,19 @@
-//! The coordinator: serves configurations to instances, and carries out the requests of
-//! administrators.
+//! The coordinator: serves configurations to instances, replaces failed primaries, and carries out
+//! the requests of administrators.
 //!
-//! A step function: it receives events, returns actions, and has no clock, socket, thread or random
-//! source. It serves only while its own replica of the catalog (shard -1) is primary, and in that
-//! epoch.
+//! It is a step function: it receives events, returns actions, and has no clock, socket, thread or
+//! random source. Its durable state is the catalog, which is itself a replicated shard (number -1).
+//! It serves only while its own replica of the catalog is primary, and is a standby otherwise.
+//!
+//! [`Coordinator::receive`] routes an event to the part that it concerns. [`Coordinator::settle`]
+//! then lets each part compare the cluster with the catalog, and propose the changes that follow.
+//! A change takes effect only after the catalog has committed and applied it.
+//!
+//! # Where to start
+//! - A primary dies: `detection` notices it, and `failover` promotes the mirror.
+//! - An administrator runs `outrigger recover`: `operations::recovery` readmits the replica, and
+//!   `replica_recovery` falls back to a rebuild if the missing log is not enough.
+//! - The coordinator's host dies: `standby` describes how the standby is activated.
 //!
 //! # Guarantees
 //! - Every incoming message is fenced (S0).
@@ -15,15 +25,17 @@
 //! - Once a peer has shown that the catalog lacks changes, no configuration changes any more. Only
 //!   the logs can tell then who should be primary, in a new generation (S11).
 //!
-//! The decisions are in [`outrigger_replica::config::register`], [`crate::failover::detect`] and
-//! [`crate::failover`]. [`Coordinator`] routes events between types that own their state, each in
-//! its file:
-//! - `served_catalog`: the applied catalog; every other type reads it
+//! S0 to S14 are the safety rules in `docs/design/failover.md`.
+//!
+//! # Files
+//! The rules for configurations are in [`outrigger_replica::Register`], and those for failover in
+//! [`crate::failover`]. These files each hold a part of the coordinator's state:
+//! - `served_catalog`: the applied catalog; every other part reads it
 //! - `connections`: connections after their handshake
 //! - `agents`: specifications for agents, and the statuses they report; `instance_specs` derives
 //!   the specifications
 //! - `replica_reports`: the progress that replicas report
-//! - `consistency_warnings`: what cannot be proved about replicas
+//! - `consistency_warnings`: replicas whose logs may contradict the catalog or their primary
 //! - `votes`: the voters of the agents; `vote_placement` decides which of them vote
 //! - `detection`: the health of instances
 //! - `mirror_removals`: requests to remove healthy mirrors, until their primary has answered
@@ -35,17 +47,17 @@
 //! - `review`: when all instances are looked at, and not just those that an event concerns
 //! - `recovery_schedule`, `step_down_requests`, `standby`: other changes that take several steps
 //!
-//! The routes, by subject:
+//! These connect the parts:
 //! - `event`: input and actions
 //! - `handshake`: admission of connections, and the fence on every message (S0); `messages`: all
-//!   other messages of peers
+//!   other messages of peers; `agent_events`: those of agents
 //! - `catalog_writes`: changes, from the proposal to the answer
 //! - `commands`: requests of administrators and clients
-//! - `failover`, `forced_promotion`: changes of primary
+//! - `failover`, `manual_promotion`, `forced_promotion`: changes of primary
 //! - `replica_recovery`, `replica_changes`: readmission, addition and removal of replicas
 //! - `cluster_creation`, `expansion`: creation and expansion of a cluster
-//! - `host_changes`: removal of hosts; votes that are given and taken
-//! - `status`: the state of the cluster for administrators
+//! - `host_changes`, `address_changes`: removal of hosts, their votes and their addresses
+//! - `status`, `shard_status`: the state of the cluster for administrators
 
 mod address_changes;
 mod agent_events;
@@ -65,6 +77,7 @@ mod handshake;
 mod host_changes;
 mod instance_specs;
 mod invariants;
+mod manual_promotion;
 mod messages;
 mod min_in_sync;
 mod mirror_removals;
@@ -78,6 +91,7 @@ mod replica_recovery;
 mod replica_reports;
 mod review;
 mod served_catalog;
+mod shard_status;
 mod short_outages;
 mod standby;
 mod status;
@@ -284,8 +298,8 @@ impl Coordinator {
 
         let revision = self.catalog.revision();
         let has_outdated_specs = self.agents.has_outdated_specs() || self.recovery.has_late();
-        let is_review = has_outdated_specs || self.review.is_due(revision, self.now);
-        if is_review {
+        let is_review_due = has_outdated_specs || self.review.is_due(revision, self.now);
+        if is_review_due {
             self.review_instances(revision, out);
         }
         self.settle_reports(out);
@@ -297,7 +311,7 @@ impl Coordinator {
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
 
-        if is_review {
+        if is_review_due {
             self.connections.push_configs(&self.catalog, out);
         }
 
@@ -308,6 +322,7 @@ impl Coordinator {
         }
     }
 
+    /// Does the work that has to look at every instance. [`review`] says when it is due.
     fn review_instances(&mut self, revision: Revision, out: &mut Vec<Action>) {
         // The order of these two does not matter: a change that loses is proposed again.
         self.settle_recovery(out);
@@ -335,7 +350,7 @@ impl Coordinator {
             Input::Closed(link) => self.link_closed(link, out),
             Input::Applied | Input::Tick => {}
             Input::Administrator { link, name } => self.connections.set_administrator(link, name),
-            Input::Submit(change) => self.submit_changes(vec![*change], None, String::new(), out),
+            Input::Submit(change) => self.submit_changes(vec![*change], out),
             Input::Note { dbid, text } => self.add_history(dbid, text, out),
             Input::AppendFailed { ticket, text } => self.append_failed(ticket, &text, out),
             Input::Voters(value) => self.voters_recorded(value, out),
@@ -405,17 +420,30 @@ impl Coordinator {
     }
 
     /// Starts or stops serving when the coordinator's replica of the catalog becomes primary, or no
-    /// longer is.
+    /// longer is. The activation of a standby ends here.
     fn set_serving(&mut self, epoch: Option<Epoch>, out: &mut Vec<Action>) {
         if epoch == self.serving() {
             return;
         }
 
+        self.forget_epoch(out);
+        self.catalog.serve(epoch, self.now);
+
+        match epoch {
+            Some(epoch) => self.start_serving(epoch, out),
+            None => out.push(Action::Event(Event::ServingStopped)),
+        }
+    }
+
+    /// Drops what was learned in the previous epoch. Another coordinator may have served since, so
+    /// only the catalog can be trusted.
+    fn forget_epoch(&mut self, out: &mut Vec<Action>) {
         // Requests of another epoch remain unanswered: their changes may or may not have been
         // recorded.
         self.connections.close_all(out);
         self.records.clear();
         self.batches.clear();
+
         self.agents.disconnect(self.now, out);
         self.reports = ReplicaReports::default();
         self.is_outdated = false;
@@ -432,18 +460,20 @@ impl Coordinator {
 
         let cluster = self.catalog.identity().cluster;
         self.detection = Detection::new(cluster, self.catalog.detect_options(), self.now);
-        self.catalog.serve(epoch, self.now);
+    }
 
-        let Some(epoch) = epoch else {
-            out.push(Action::Event(Event::ServingStopped));
-            return;
-        };
-
+    /// Records the cluster's id in a new or copied catalog, and refuses to serve a foreign one.
+    fn start_serving(&mut self, epoch: Epoch, out: &mut Vec<Action>) {
+        let cluster = self.catalog.identity().cluster;
         match self.catalog.read(|state| state.cluster) {
-            Some(found) if found != cluster && Some(found) == self.options.copied_from => {
+            None => {
+                self.append(Change::CreateCluster { cluster }, PendingRecord::RecordClusterId, out);
+            }
+            Some(found) if found == cluster => {}
+            Some(found) if Some(found) == self.options.copied_from => {
                 self.append(Change::AdoptCopy { cluster }, PendingRecord::RecordClusterId, out);
             }
-            Some(found) if found != cluster => {
+            Some(found) => {
                 self.catalog.reject();
                 let text = format!(
                     "the catalog belongs to cluster {found}, but this is a coordinator of \
@@ -451,10 +481,6 @@ impl Coordinator {
                 );
                 out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
                 return;
-            }
-            Some(_) => {}
-            None => {
-                self.append(Change::CreateCluster { cluster }, PendingRecord::RecordClusterId, out);
             }
         }
 

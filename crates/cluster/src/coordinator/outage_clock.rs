@@ -1,7 +1,9 @@
 //! Measures the outages of instances, to compare them with `short_outage`.
 //!
-//! A coordinator that is cut off or suspended cannot see an instance return, so the time in which
-//! it hears nobody does not count. This clock never delays a failover.
+//! A coordinator that is cut off or suspended cannot see an instance return. So a period in which
+//! it hears nobody is a *gap*, and is subtracted from every outage. This clock only decides whether
+//! a replica rejoins by itself, or a cluster without mirrors shuts down. It never delays a
+//! failover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -62,10 +64,10 @@ impl OutageClock {
     /// Records that the coordinator runs, and has perhaps heard the host of an instance. A silence
     /// of at least `min_gap` before that is a gap.
     pub(super) fn advance(&mut self, heard: Option<InstanceId>, now: Micros, min_gap: Duration) {
-        if !self.remote.is_empty() && !heard.is_some_and(|it| self.remote.contains(&it)) {
-            return;
+        let is_remote = heard.is_some_and(|instance| self.remote.contains(&instance));
+        if is_remote || self.remote.is_empty() {
+            self.end_silence(now, min_gap);
         }
-        self.end_silence(now, min_gap);
     }
 
     /// Records that the agent of another host has answered. The coordinator is not cut off then,
@@ -118,13 +120,15 @@ impl OutageClock {
         began.map_or(Duration::ZERO, |began| self.without_gaps(now.since(*began), now))
     }
 
-    /// Returns how much counts of a span that lasts until now.
+    /// Returns the length of the `span` that ends now, less the gaps in it.
     pub(super) fn without_gaps(&self, span: Duration, now: Micros) -> Duration {
-        let age = |moment| now.since(moment).min(span);
-        let closed: Duration = self.gaps.iter().map(|gap| age(gap.start) - age(gap.end)).sum();
+        let mut counted = span;
+        for gap in &self.gaps {
+            counted -= now.since(gap.start).min(span) - now.since(gap.end).min(span);
+        }
 
         // The time since the last answer may turn out to be a gap too.
-        span - closed - age(self.last_heard)
+        counted - now.since(self.last_heard).min(span)
     }
 
     pub(super) fn keeps_stalling(&self, instance: InstanceId, now: Micros) -> bool {
@@ -132,7 +136,8 @@ impl OutageClock {
     }
 
     fn stalls_in_series(&self, instance: InstanceId, now: Micros) -> u32 {
-        let series = self.stalls.get(&instance).filter(|it| now.since(it.last) < SERIES_END);
+        let series =
+            self.stalls.get(&instance).filter(|series| now.since(series.last) < SERIES_END);
         series.map_or(0, |series| series.count)
     }
 }

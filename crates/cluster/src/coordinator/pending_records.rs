@@ -1,4 +1,7 @@
-//! The records that wait for the catalog's decision, with the requests that wait for them.
+//! The records that were appended to the catalog's log, and wait for its decision.
+//!
+//! Each record carries a ticket, which the catalog repeats in its outcome. The ticket leads back to
+//! the purpose of the record, and to the request that waits for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,13 +17,32 @@ use crate::catalog::{Change, Record, Ticket};
 #[derive(Debug)]
 pub(super) enum PendingRecord {
     RecordClusterId,
+    /// The durable floors that replicas have reported.
     Reports,
-    Batch { id: u64 },
-    PartitionMap { id: u64 },
-    FailOver { shard: ShardId },
+    Batch {
+        id: u64,
+    },
+    PartitionMap {
+        id: u64,
+    },
+    /// A promotion that the coordinator has decided itself.
+    FailOver {
+        shard: ShardId,
+    },
+    /// The shutdown of a cluster without mirrors.
     ShutDown,
-    Swap { requester: Requester, shard: ShardId, new: ShardConfig },
-    Promote { requester: Requester, shard: ShardId, to: InstanceId },
+    /// A change of configuration that an instance has asked for.
+    Swap {
+        requester: Requester,
+        shard: ShardId,
+        new: ShardConfig,
+    },
+    /// A promotion that an administrator has asked for.
+    Promote {
+        requester: Requester,
+        shard: ShardId,
+        to: InstanceId,
+    },
 }
 
 /// The pending records of this epoch.

@@ -1,4 +1,9 @@
-//! The last decision about each shard, and the changes of primary that were started.
+//! What [`super::failover`] remembers between two decisions about a shard.
+//!
+//! A decision is made again whenever its shard is due. So that it is carried out only once, this
+//! file keeps the last decision, the promotion or switchover that is under way, and the pause after
+//! a failed attempt. A change of primary belongs to the epoch in which it was started, and is
+//! forgotten when that epoch ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +22,7 @@ pub(super) struct PrimaryChanges {
     decisions: BTreeMap<ShardId, Decision>,
     /// The shards whose last decision may change through time alone.
     unsettled: BTreeSet<ShardId>,
-    /// The changes of primary that were started, with the epoch in which they are valid.
-    pending: BTreeMap<ShardId, (Epoch, PrimaryChange)>,
+    pending: BTreeMap<ShardId, PendingChange>,
     /// The time until which no failover is attempted.
     retry_at: BTreeMap<ShardId, Micros>,
     /// The versions for which the exclusion of a flapping mirror was proposed.
@@ -28,6 +32,14 @@ pub(super) struct PrimaryChanges {
     mirrors: Mirrors,
     /// The replicas that may be rebuilding at that revision, so that a decision scans no rows.
     rebuilding: BTreeSet<InstanceId>,
+}
+
+/// A change of primary that was started, and is not recorded yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingChange {
+    /// The epoch that the change is to end.
+    epoch: Epoch,
+    change: PrimaryChange,
 }
 
 impl Default for PrimaryChanges {
@@ -46,7 +58,8 @@ impl Default for PrimaryChanges {
 }
 
 impl PrimaryChanges {
-    /// Returns whether the catalog has changed since the last call.
+    /// Refreshes the facts that are derived from the catalog. Returns whether the catalog has
+    /// changed since the last call.
     pub(super) fn observe(&mut self, catalog: &ServedCatalog) -> bool {
         let revision = Some(catalog.revision());
         if self.revision == revision {
@@ -102,23 +115,31 @@ impl PrimaryChanges {
 
     /// Returns the change of primary that was started in this epoch.
     pub(super) fn pending(&self, shard: ShardId, epoch: Epoch) -> Option<PrimaryChange> {
-        let (started_in, change) = self.pending.get(&shard)?;
-        if *started_in == epoch { Some(*change) } else { None }
+        let pending = self.pending.get(&shard)?;
+        (pending.epoch == epoch).then_some(pending.change)
     }
 
     /// Records that a change of primary was started in this epoch.
     pub(super) fn start(&mut self, shard: ShardId, epoch: Epoch, change: PrimaryChange) {
-        self.pending.insert(shard, (epoch, change));
+        self.pending.insert(shard, PendingChange { epoch, change });
     }
 
     /// Records that a primary has ended this epoch, as it or its mirror reports.
     pub(super) fn stepped_down(&mut self, shard: ShardId, epoch: Epoch) {
-        if let Some((started_in, PrimaryChange::Switchover { answer, .. })) =
-            self.pending.get_mut(&shard)
-            && *started_in == epoch
+        if let Some(pending) = self.pending.get_mut(&shard)
+            && pending.epoch == epoch
+            && let PrimaryChange::Switchover { answer, .. } = &mut pending.change
         {
             *answer = SwitchoverAnswer::SteppedDown;
         }
+    }
+
+    /// Returns whether the primary of this epoch has stepped down for a switchover.
+    pub(super) fn has_stepped_down(&self, shard: ShardId, epoch: Epoch) -> bool {
+        matches!(
+            self.pending(shard, epoch),
+            Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
+        )
     }
 
     /// Forgets a change of an earlier epoch, and a switchover that took too long.
@@ -126,14 +147,14 @@ impl PrimaryChanges {
         if !self.is_backing_off(shard, now) {
             self.retry_at.remove(&shard);
         }
-        let Some((started_in, change)) = self.pending.get(&shard) else { return };
+        let Some(PendingChange { epoch, change }) = self.pending.get(&shard) else { return };
 
         let limit = catalog.settings().switchover_timeout.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);
         let is_late = match change {
             PrimaryChange::Switchover { since, .. } => now.since(*since) >= limit,
             PrimaryChange::Promotion { .. } => false,
         };
-        let is_outdated = catalog.config(shard).is_none_or(|config| config.epoch != *started_in);
+        let is_outdated = catalog.config(shard).is_none_or(|config| config.epoch != *epoch);
 
         if is_late || is_outdated {
             self.pending.remove(&shard);
@@ -147,7 +168,8 @@ impl PrimaryChanges {
 
     /// Attempts no failover of a shard before this time.
     pub(super) fn back_off(&mut self, shard: ShardId, until: Micros) {
-        if let Some((_, PrimaryChange::Promotion { .. })) = self.pending.get(&shard) {
+        let change = self.pending.get(&shard).map(|pending| pending.change);
+        if matches!(change, Some(PrimaryChange::Promotion { .. })) {
             self.pending.remove(&shard);
         }
         self.retry_at.insert(shard, until);

@@ -6,6 +6,7 @@
 //! 2. If its process exits with an error, its log is repaired if that is corrupt, and otherwise it
 //!    is rebuilt.
 //! 3. If that fails too, it is rebuilt without an attempt at repair.
+//! 4. After [`MAX_FULL_REBUILDS`] such failures it is excluded, and waits for an administrator.
 //!
 //! While the source of the copy is unavailable, the replica waits and continues with the same
 //! method.
@@ -47,11 +48,30 @@ pub(super) struct RecoverySchedule {
 /// The recovery attempts of a replica since it was last in sync.
 #[derive(Clone, Copy, Debug, Default)]
 struct Attempts {
-    /// The number of the last specification that failed.
+    /// The run number of the last order that failed.
     run: u64,
     failures: u32,
     full_failures: u32,
     retry_at: Micros,
+}
+
+impl Attempts {
+    /// Counts the failure of the order `run`, once however often it is seen. The first failure is
+    /// retried at once, and later ones after a growing pause.
+    fn record_failure(&mut self, run: u64, is_full_rebuild: bool, now: Micros) {
+        let is_first = self.failures == 0;
+        if !is_first && run <= self.run {
+            return;
+        }
+
+        let pause = RESTART_BACKOFF.delay(self.failures);
+        *self = Self {
+            run,
+            failures: self.failures.saturating_add(1),
+            full_failures: self.full_failures.saturating_add(u32::from(is_full_rebuild)),
+            retry_at: if is_first { now } else { now.plus(pause) },
+        };
+    }
 }
 
 /// The next step for a replica whose process has exited.
@@ -105,19 +125,8 @@ impl RecoverySchedule {
         }
 
         let by_error = matches!(cause, ExitCause::Failed | ExitCause::NoData);
-        if attempts.failures == 0 || attempts.run < run {
-            // A new failure: the next attempt follows after a pause that grows.
-            let pause = RESTART_BACKOFF.delay(attempts.failures);
-            let full = wanted == DesiredState::Rebuild(Rebuild::Full) && by_error;
-            let first = attempts.failures == 0;
-            *attempts = Attempts {
-                run,
-                failures: attempts.failures.saturating_add(1),
-                full_failures: attempts.full_failures.saturating_add(u32::from(full)),
-                retry_at: if first { now } else { now.plus(pause) },
-            };
-        }
-
+        let is_failed_rebuild = by_error && wanted == DesiredState::Rebuild(Rebuild::Full);
+        attempts.record_failure(run, is_failed_rebuild, now);
         if now < attempts.retry_at {
             return None;
         }
@@ -155,7 +164,7 @@ impl RecoverySchedule {
         self.excluded_since.clear();
     }
 
-    /// Has the replicas of this shard readmitted, because one of them was only late.
+    /// Schedules the readmission of a shard's replicas, because one of them has only started late.
     pub(super) fn readmit_late(&mut self, shard: ShardId) {
         self.late.insert(shard);
     }
@@ -168,7 +177,8 @@ impl RecoverySchedule {
         !self.late.is_empty()
     }
 
-    /// Returns whether the deletion of removed replicas may be proposed now. Then a pause follows.
+    /// Returns whether the deletion of removed replicas may be proposed now. If so, the next
+    /// proposal has to wait for a pause.
     pub(super) fn start_deletion(&mut self, now: Micros) -> bool {
         if self.deleted_at.is_some_and(|time| now.since(time) < RETRY_PAUSE) {
             return false;

@@ -1,9 +1,15 @@
-//! Addition and removal of replicas.
+//! Addition and removal of replicas, and the helpers that build changes of rows and configurations.
+//!
+//! A replica exists in two places: its row in the catalog tells its agent what to run, and its
+//! entry in the shard's configuration tells the primary whom to stream to. A new replica gets its
+//! row first. A removed one leaves the in-sync set, then the configuration, and loses its row last,
+//! when its agent has deleted the data.
 
 use std::collections::BTreeMap;
 
 use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::Initiator;
+use outrigger_replica::internals::Denial;
 use outrigger_wal::{DurableMark, InstanceId, ShardId};
 
 use super::agents::Agents;
@@ -24,7 +30,7 @@ impl Coordinator {
         &self,
         state: &CatalogState,
         spec: &ClusterSpec,
-    ) -> Result<Vec<Change>, String> {
+    ) -> Result<Vec<Change>, Denial> {
         let hosts = spec.hosts.iter().filter(|host| !state.hosts.contains_key(&host.name));
         let mut changes: Vec<_> = hosts.cloned().map(Change::PutHost).collect();
         let mut configs: BTreeMap<ShardId, ShardConfig> = BTreeMap::new();
@@ -44,39 +50,48 @@ impl Coordinator {
             let known = configs.get(&shard).cloned().or_else(|| self.catalog.config(shard));
             let config = known.ok_or_else(|| no_shard(shard))?;
             let seen = config.version;
-            let mut new = ShardConfig { version: seen.next(), ..config };
-            let limit = self.options.replicas.saturating_add(1);
-            if new.replicas.len() >= limit {
-                let text = format!(
-                    "content {shard} would have more than {limit} replicas, one of them on its \
-                     way out; finish that move with `outrigger recover`, or give up a failed one \
-                     with `outrigger recover -p HOST`"
-                );
-                return Err(text);
-            }
-
-            // A shard never has three members, because its coordinator promotes any one of them
-            // without waiting for a second. So a third replica takes the place of the mirror.
-            let mut added = new_replica(row.instance, &row.addresses);
-            let mirror = new.replicas.iter().find(|replica| replica.instance != new.primary);
-            if let Some(mirror) = mirror {
-                added.kind = ReplicaKind::Replacement { of: mirror.instance };
-            }
-            new.replicas.push(added);
+            let new = self.with_new_replica(config, row)?;
 
             configs.insert(shard, new.clone());
             changes.push(operator_swap(shard, seen, new));
         }
 
         for (key, value) in &spec.settings {
-            crate::config::settings::check(key, *value).map_err(|error| error.to_string())?;
+            crate::config::settings::check(key, *value)?;
             changes.push(Change::Set { key: key.clone(), value: *value });
         }
         Ok(changes)
     }
 
-    /// Like [`reissue`], but also for a standby, whose number an administrator may have raised at
-    /// its agent.
+    /// Returns the next version of a configuration, in which `row` is a mirror without data.
+    fn with_new_replica(&self, config: ShardConfig, row: &Instance) -> Result<ShardConfig, Denial> {
+        // One more replica is allowed while a mirror is being moved.
+        let limit = self.options.replicas.saturating_add(1);
+        if config.replicas.len() >= limit {
+            let text = format!(
+                "content {} would have more than {limit} replicas, one of them on its way out; \
+                 finish that move with `outrigger recover`, or give up a failed one with \
+                 `outrigger recover -p HOST`",
+                row.shard
+            );
+            return Err(text.into());
+        }
+
+        // A shard never has three members, because its coordinator promotes any one of them without
+        // waiting for a second. So a third replica takes the place of the mirror.
+        let mut added = new_replica(row.instance, &row.addresses);
+        let mirror = config.replicas.iter().find(|replica| replica.instance != config.primary);
+        if let Some(mirror) = mirror {
+            added.kind = ReplicaKind::Replacement { of: mirror.instance };
+        }
+
+        let mut new = ShardConfig { version: config.version.next(), ..config };
+        new.replicas.push(added);
+        Ok(new)
+    }
+
+    /// Like [`reissue`], but also fit for a standby. An administrator may have started or stopped
+    /// that at its agent, which raises the run number without the catalog knowing.
     pub(super) fn order(&self, dbid: Dbid, row: &Instance, wanted: DesiredState) -> Change {
         let agent_run = self.agents.last_status(dbid, row).map_or(0, |status| status.run);
         reissue(dbid, &Instance { run: row.run.max(agent_run), ..row.clone() }, wanted)
@@ -91,7 +106,7 @@ impl Coordinator {
 
         let changes = self.catalog.read(|state| deletions(&self.catalog, &self.agents, state));
         if !changes.is_empty() && self.recovery.start_deletion(self.now) {
-            self.submit_changes(changes, None, String::new(), out);
+            self.submit_changes(changes, out);
         }
     }
 
@@ -103,12 +118,13 @@ impl Coordinator {
 
         let change = self.standby.advance(&self.catalog, self.now, &self.agents, out);
         if let Some(change) = change {
-            self.submit_changes(vec![change], None, String::new(), out);
+            self.submit_changes(vec![change], out);
         }
     }
 }
 
-/// Returns the change that gives an instance a desired state under a new number.
+/// Returns the change that orders an instance into a desired state. The order gets the next *run
+/// number*, because an agent carries out each number only once.
 pub(super) fn reissue(dbid: Dbid, row: &Instance, wanted: DesiredState) -> Change {
     let run = row.run.saturating_add(1);
     Change::OrderInstance { dbid, run, desired_state: wanted, max_rate_bytes: row.max_rate_bytes }
@@ -136,6 +152,25 @@ pub(super) fn set_replicas(
     let seen = config.version;
     let new = ShardConfig { version: seen.next(), replicas, ..config.clone() };
     operator_swap(shard, seen, new)
+}
+
+/// Returns a change that only raises the version of a configuration. Requests that are based on the
+/// present version fail then.
+pub(super) fn bump_version(shard: ShardId, config: &ShardConfig) -> Change {
+    set_replicas(shard, config, config.replicas.clone())
+}
+
+/// Returns the replicas of a configuration, with one of them excluded or readmitted.
+pub(super) fn with_exclusion(
+    config: &ShardConfig,
+    instance: InstanceId,
+    excluded: bool,
+) -> Vec<ReplicaInfo> {
+    let mut replicas = config.replicas.clone();
+    for replica in replicas.iter_mut().filter(|replica| replica.instance == instance) {
+        replica.excluded = excluded;
+    }
+    replicas
 }
 
 /// Returns the change by which an administrator replaces the configuration of version `seen`.
@@ -184,23 +219,23 @@ fn check_new_replica(
     hosts: &[Host],
     dbid: Dbid,
     row: &Instance,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let shard = row.shard;
     if state.instances.contains_key(&dbid) {
-        return Err(format!("instance {dbid} exists already"));
+        return Err(format!("instance {dbid} exists already").into());
     }
     if !matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_)) {
-        return Err(format!("instance {dbid} is new, so it must be created or rebuilt"));
+        return Err(format!("instance {dbid} is new, so it must be created or rebuilt").into());
     }
     if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
-        return Err(format!("there is no host {:?}", row.host));
+        return Err(format!("there is no host {:?}", row.host).into());
     }
     if shard == CATALOG {
         return check_new_standby(catalog, state, row);
     }
 
     if state.instances.values().any(|other| other.shard == shard && other.host == row.host) {
-        return Err(format!("content {shard} has a replica on host {} already", row.host));
+        return Err(format!("content {shard} has a replica on host {} already", row.host).into());
     }
     Ok(())
 }

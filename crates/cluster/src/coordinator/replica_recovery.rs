@@ -1,29 +1,41 @@
 //! Recovery of excluded replicas, by the cheapest method that works.
 //!
-//! The register excludes a failed replica until an administrator readmits it, or automatically
-//! after `auto_rejoin`. [`super::recovery_schedule`] has the escalation that follows.
-//! [`super::short_outages`] readmits the replicas that have not failed.
+//! A replica that leaves the in-sync set is *excluded*, which means that its primary does not
+//! stream to it. An administrator readmits it with `outrigger recover`, the coordinator does so
+//! after `auto_rejoin`, and [`super::short_outages`] readmits the replicas that have not failed at
+//! all.
+//!
+//! 1. A readmission clears the exclusion, and orders the agent to start the replica on the data
+//!    that it has. The coordinator copies nothing.
+//! 2. The primary connects, and the two compare the histories of their logs. The replica truncates
+//!    what the primary does not have, and the primary streams from there, out of the log that it
+//!    has retained. So only what was missed is copied.
+//! 3. When the replica has caught up, the primary has it added to the in-sync set (S4).
+//! 4. If the replica cannot continue, as when its log is corrupt or the missing log was recycled,
+//!    its process exits. Only then does the coordinator *escalate* to a repair or a rebuild, at the
+//!    pace of [`super::recovery_schedule`].
 //!
 //! # Guarantees
-//! - Neither the primary nor an in-sync replica is ever rebuilt.
+//! - The primary is never rebuilt. An in-sync mirror is rebuilt only if `min_in_sync` keeps it in
+//!   the set, and an administrator asks for it.
 //! - Only an administrator has a missing data directory created again.
 //! - Each step is recorded in the catalog, so another coordinator can continue.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
-use outrigger_net::ShardConfig;
+use outrigger_net::{ReplicaInfo, ShardConfig};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::agents::Agents;
 use super::event::Action;
 use super::recovery_schedule::{MAX_FULL_REBUILDS, NextStep};
-use super::replica_changes::{reissue, set_replicas};
+use super::replica_changes::{reissue, set_replicas, with_exclusion};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
 use crate::admin::{ConsistencyWarningKind, RecoverMode};
 use crate::agent::{ExitCause, InstanceStatus, ProcessState};
-use crate::catalog::operation::{Recovery, RecoveryStage, Step};
+use crate::catalog::operation::{RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
 use crate::catalog::{CatalogState, Change};
 use crate::config::settings::AutoRejoin;
@@ -37,6 +49,31 @@ pub(super) struct Readmission {
     pub(super) max_rate_bytes: Option<NonZeroU64>,
 }
 
+impl Readmission {
+    /// Returns whether this replica is readmitted. One that was stopped on purpose has to be named.
+    fn covers(&self, row: &Instance) -> bool {
+        match self.instance {
+            Some(named) => named == row.instance,
+            None => row.desired_state.should_run(),
+        }
+    }
+}
+
+/// A readmitted replica whose process has exited before it came in sync.
+struct ExitedReplica {
+    dbid: Dbid,
+    row: Instance,
+    cause: ExitCause,
+}
+
+/// The replicas whose recovery needs attention.
+#[derive(Default)]
+struct RecoveryScan {
+    exited: Vec<ExitedReplica>,
+    /// Those that are in sync, excluded or stopped, so that their attempts can be forgotten.
+    settled: BTreeSet<Dbid>,
+}
+
 impl Coordinator {
     /// Appends the changes that readmit and start the replicas of a shard.
     pub(super) fn readmission_changes(
@@ -47,64 +84,73 @@ impl Coordinator {
         readmission: Readmission,
         changes: &mut Vec<Change>,
     ) {
-        let Readmission { instance, mode, max_rate_bytes } = readmission;
         let mut replicas = config.replicas.clone();
-
-        // Only an administrator readmits an instance that was stopped on purpose.
-        let is_excluded = |row: &Instance| match instance {
-            Some(named) => named != row.instance,
-            None => !row.desired_state.should_run(),
-        };
-
         for replica in &mut replicas {
-            if state.row_of(replica.instance).is_some_and(|(_, row)| is_excluded(row)) {
-                continue;
+            if state.row_of(replica.instance).is_none_or(|(_, row)| readmission.covers(row)) {
+                replica.excluded = false;
             }
-            replica.excluded = false;
         }
-
         if replicas != config.replicas {
             changes.push(set_replicas(shard, config, replicas));
         }
 
         for replica in &config.replicas {
-            let Some((dbid, row)) = state.row_of(replica.instance) else { continue };
-            if is_excluded(row) {
-                continue;
+            if let Some((dbid, row)) = state.row_of(replica.instance)
+                && readmission.covers(row)
+            {
+                changes.extend(self.start_order(dbid, row, replica, config, readmission));
             }
-
-            // A mirror that `min_in_sync` keeps in the set may have lost its files. It is rebuilt on
-            // request, provided that the primary is there to supply every commit.
-            let is_given_up = mode != RecoverMode::Auto
-                && config.may_rebuild(replica.instance)
-                && self.is_reachable(shard, config.primary)
-                && !self.is_reachable(shard, replica.instance);
-            let has_every_commit = replica.is_member && !is_given_up;
-            let is_under_way = match self.agents.status(dbid, row) {
-                Some(status) => is_order_under_way(row, status, max_rate_bytes),
-                // The escalation does not cover primaries and in-sync replicas. If nothing is heard
-                // of such an instance, it is started again.
-                None => !has_every_commit || self.is_reachable(shard, replica.instance),
-            };
-            let runs = row.desired_state.should_run() && is_under_way;
-
-            // A rebuild that an administrator asks for replaces every other order.
-            let accepts_any_order = has_every_commit || mode == RecoverMode::Auto;
-            if runs && (accepts_any_order || row.desired_state == requested_by(mode)) {
-                continue;
-            }
-
-            let wanted = match mode {
-                // A replica with every commit is started, never rebuilt.
-                _ if has_every_commit => DesiredState::Up,
-                // An instance that was never completed is created again.
-                RecoverMode::Auto if row.desired_state.should_run() => row.desired_state,
-                RecoverMode::Auto => DesiredState::Up,
-                RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
-            };
-            let row = Instance { max_rate_bytes, ..row.clone() };
-            changes.push(reissue(dbid, &row, wanted));
         }
+    }
+
+    /// Returns the order that starts a readmitted replica, unless a suitable one is under way.
+    fn start_order(
+        &self,
+        dbid: Dbid,
+        row: &Instance,
+        replica: &ReplicaInfo,
+        config: &ShardConfig,
+        readmission: Readmission,
+    ) -> Option<Change> {
+        let Readmission { mode, max_rate_bytes, .. } = readmission;
+        let is_rebuilt_in_place =
+            mode == RecoverMode::Full && self.can_rebuild_in_place(row, config);
+        let has_every_commit = replica.is_member && !is_rebuilt_in_place;
+
+        let is_under_way = match self.agents.status(dbid, row) {
+            Some(status) => is_order_under_way(row, status, max_rate_bytes),
+            // The escalation does not cover primaries and in-sync replicas. If nothing is heard of
+            // such an instance, it is started again.
+            None => !has_every_commit || self.is_reachable(row.shard, row.instance),
+        };
+
+        // A rebuild that an administrator asks for replaces every other order.
+        let is_suitable = has_every_commit
+            || mode == RecoverMode::Auto
+            || row.desired_state == DesiredState::Rebuild(Rebuild::Full);
+        if row.desired_state.should_run() && is_under_way && is_suitable {
+            return None;
+        }
+
+        let wanted = match mode {
+            // A replica with every commit is started, never rebuilt.
+            _ if has_every_commit => DesiredState::Up,
+            // An instance that was never completed is created again.
+            RecoverMode::Auto if row.desired_state.should_run() => row.desired_state,
+            // It starts on its own data, and fetches only the log that it has missed.
+            RecoverMode::Auto => DesiredState::Up,
+            RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
+        };
+        Some(reissue(dbid, &Instance { max_rate_bytes, ..row.clone() }, wanted))
+    }
+
+    /// Returns whether a mirror can be rebuilt without leaving the in-sync set. `min_in_sync` keeps
+    /// it there even if it has lost its files. It must be gone, and the primary must be there to
+    /// supply every commit.
+    fn can_rebuild_in_place(&self, row: &Instance, config: &ShardConfig) -> bool {
+        config.may_rebuild(row.instance)
+            && self.is_reachable(row.shard, config.primary)
+            && !self.is_reachable(row.shard, row.instance)
     }
 
     /// Continues the recovery of readmitted replicas, and readmits those whose waiting time is
@@ -118,19 +164,7 @@ impl Coordinator {
         let mut changes = self.catalog.shared().read(|state| self.short_outage_changes(state));
         changes.extend(self.escalations(out));
         changes.extend(self.catalog.read(|state| self.ended_rebuilds(state)));
-        let by_policy = match self.catalog.settings().auto_rejoin {
-            AutoRejoin::After(delay) => {
-                let excluded = self.catalog.read(rejoining_replicas);
-                self.recovery.due_for_rejoin(excluded, delay, self.now)
-            }
-            AutoRejoin::Manual => {
-                self.recovery.forget_exclusions();
-                BTreeSet::new()
-            }
-        };
-        let late = self.recovery.take_late();
-
-        for &shard in by_policy.union(&late) {
+        for shard in self.take_shards_to_readmit() {
             let Some(config) = self.catalog.config(shard) else { continue };
             self.detection.forget_flapping(&config);
             let readmission = Readmission::default();
@@ -140,13 +174,32 @@ impl Coordinator {
         }
 
         if !changes.is_empty() {
-            self.submit_changes(changes, None, String::new(), out);
+            self.submit_changes(changes, out);
         }
     }
 
-    /// Returns the changes that end rebuilds. One that has finished must not be repeated at a later
-    /// start. A member's cannot finish if its source is dead or has refused it, and the member may
-    /// be the only replica that can take over.
+    /// Returns the shards whose replicas are readmitted without an administrator: because
+    /// `auto_rejoin` has passed, or because a replica was only late after a start of the cluster.
+    fn take_shards_to_readmit(&mut self) -> BTreeSet<ShardId> {
+        let mut shards = match self.catalog.settings().auto_rejoin {
+            AutoRejoin::After(delay) => {
+                let excluded = self.catalog.read(rejoining_replicas);
+                self.recovery.due_for_rejoin(excluded, delay, self.now)
+            }
+            AutoRejoin::Manual => {
+                self.recovery.forget_exclusions();
+                BTreeSet::new()
+            }
+        };
+        shards.extend(self.recovery.take_late());
+        shards
+    }
+
+    /// Returns the changes that end rebuilds.
+    ///
+    /// A rebuild that has finished is confirmed, so that a later start does not repeat it. The
+    /// rebuild of a member is withdrawn if its source is dead or has refused it, because the member
+    /// may be the only replica that can take over.
     fn ended_rebuilds(&self, state: &CatalogState) -> Vec<Change> {
         let mut changes = Vec::new();
         for (&dbid, row) in &state.instances {
@@ -181,8 +234,9 @@ impl Coordinator {
             && self.detection.is_dead(config.primary)
     }
 
-    /// Returns whether the rebuild of a member from an unsound primary has failed. It is left to
-    /// try, because an empty replica may copy a corrupt store, and only the source can tell (S13).
+    /// Returns whether an unsound primary has refused to be the source of a member's rebuild. The
+    /// rebuild is attempted first, because an empty replica may copy even a corrupt store, and only
+    /// the source can tell whether it is allowed (S13).
     pub(super) fn is_refused_member(
         &self,
         dbid: Dbid,
@@ -197,12 +251,22 @@ impl Coordinator {
 
     /// Returns the next attempts for readmitted replicas whose process has exited.
     fn escalations(&mut self, out: &mut Vec<Action>) -> Vec<Change> {
-        let (exited, settled) =
-            self.catalog.read(|state| exited_replicas(&self.catalog, &self.agents, state));
-        for dbid in settled {
+        let scan = self.catalog.read(|state| scan_recoveries(&self.catalog, &self.agents, state));
+        for dbid in scan.settled {
             self.recovery.forget(dbid);
         }
+        self.forget_fulfilled_requests();
 
+        let mut changes = Vec::new();
+        for replica in &scan.exited {
+            if self.may_overwrite(replica) {
+                self.escalate(replica, &mut changes, out);
+            }
+        }
+        changes
+    }
+
+    fn forget_fulfilled_requests(&mut self) {
         self.catalog.read(|state| {
             self.recovery.forget_requests(|instance| {
                 let shard = state.row_of(instance).map(|(_, row)| row.shard);
@@ -210,55 +274,65 @@ impl Coordinator {
                 config.is_none_or(|config| config.is_member(instance))
             });
         });
+    }
 
-        let mut changes = Vec::new();
-        for (dbid, row, cause) in exited {
-            if self.outages.is_rejoining(row.instance) {
-                continue;
-            }
+    /// Returns whether the next attempt may replace the files of a replica without anyone's
+    /// consent.
+    fn may_overwrite(&self, replica: &ExitedReplica) -> bool {
+        let ExitedReplica { row, cause, .. } = replica;
 
-            // The only replica of acknowledged rows is not overwritten unasked.
-            let has_lost_commits =
-                self.consistency_warnings.has(row.instance, ConsistencyWarningKind::HasLostCommits);
-            if cause == ExitCause::HasOtherCommits
-                || (row.desired_state == DesiredState::Up && has_lost_commits)
-            {
-                continue;
-            }
-
-            // A rebuild would put the data on whichever disk lies below the mount point.
-            let is_requested = self.recovery.is_requested(row.instance)
-                || self.catalog.read(|state| is_being_recovered(state, row.instance));
-            if cause == ExitCause::NoData && !is_requested {
-                continue;
-            }
-            let Some(config) = self.catalog.config(row.shard) else { continue };
-
-            // `ended_rebuilds` starts such a member with its old files.
-            if self.is_refused_member(dbid, &row, &config) {
-                continue;
-            }
-
-            let is_source_up = self.is_reachable(row.shard, config.primary);
-            let wanted = row.desired_state;
-            let run = row.run;
-            match self.recovery.next_step(dbid, wanted, run, cause, is_source_up, self.now) {
-                None => {}
-                Some(NextStep::Retry(wanted)) => changes.push(reissue(dbid, &row, wanted)),
-                Some(NextStep::Exclude) => {
-                    let text = format!(
-                        "contentid {} dbid {dbid} could not be rebuilt {MAX_FULL_REBUILDS} times; \
-                         it stays excluded until `outrigger recover`",
-                        row.shard
-                    );
-                    self.add_history(Some(dbid), text, out);
-                    changes.push(reissue(dbid, &row, DesiredState::Down));
-                    changes.extend(exclude(&row, &config));
-                }
-            }
+        // It was readmitted only on the assumption that it had not failed.
+        if self.outages.is_rejoining(row.instance) {
+            return false;
         }
 
-        changes
+        // It may hold the only copy of acknowledged rows.
+        let has_lost_commits =
+            self.consistency_warnings.has(row.instance, ConsistencyWarningKind::HasLostCommits);
+        if *cause == ExitCause::HasOtherCommits
+            || (row.desired_state == DesiredState::Up && has_lost_commits)
+        {
+            return false;
+        }
+
+        // An empty directory may be a mount point whose disk is missing. A rebuild would put the
+        // data on the disk below it, so an administrator has to ask for that.
+        let is_requested = self.recovery.is_requested(row.instance)
+            || self.catalog.read(|state| is_being_recovered(state, row.instance));
+        *cause != ExitCause::NoData || is_requested
+    }
+
+    /// Orders the next attempt for a replica if it is due, or excludes the replica after the last.
+    fn escalate(
+        &mut self,
+        replica: &ExitedReplica,
+        changes: &mut Vec<Change>,
+        out: &mut Vec<Action>,
+    ) {
+        let &ExitedReplica { dbid, ref row, cause } = replica;
+        let Some(config) = self.catalog.config(row.shard) else { return };
+
+        // `ended_rebuilds` starts such a member with its old files.
+        if self.is_refused_member(dbid, row, &config) {
+            return;
+        }
+
+        let is_source_up = self.is_reachable(row.shard, config.primary);
+        let tried = row.desired_state;
+        match self.recovery.next_step(dbid, tried, row.run, cause, is_source_up, self.now) {
+            None => {}
+            Some(NextStep::Retry(wanted)) => changes.push(reissue(dbid, row, wanted)),
+            Some(NextStep::Exclude) => {
+                let text = format!(
+                    "contentid {} dbid {dbid} could not be rebuilt {MAX_FULL_REBUILDS} times; it \
+                     stays excluded until `outrigger recover`",
+                    row.shard
+                );
+                self.add_history(Some(dbid), text, out);
+                changes.push(reissue(dbid, row, DesiredState::Down));
+                changes.extend(exclude(row, &config));
+            }
+        }
     }
 }
 
@@ -296,16 +370,8 @@ fn rejoining_replicas(state: &CatalogState) -> Vec<(InstanceId, ShardId)> {
     excluded
 }
 
-/// Returns the replicas that should come in sync and whose process has exited, with the cause.
-/// Also returns the replicas whose attempts can be forgotten, because they are in sync or
-/// excluded.
-fn exited_replicas(
-    catalog: &ServedCatalog,
-    agents: &Agents,
-    state: &CatalogState,
-) -> (Vec<(Dbid, Instance, ExitCause)>, BTreeSet<Dbid>) {
-    let mut exited = Vec::new();
-    let mut settled = BTreeSet::new();
+fn scan_recoveries(catalog: &ServedCatalog, agents: &Agents, state: &CatalogState) -> RecoveryScan {
+    let mut scan = RecoveryScan::default();
     for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
         let Some(config) = catalog.config_in(state, row.shard) else { continue };
         let Some(replica) = config.replica(row.instance) else { continue };
@@ -318,28 +384,27 @@ fn exited_replicas(
             !replica.excluded
         };
         if !is_readmitted || !row.desired_state.should_run() {
-            settled.insert(*dbid);
+            scan.settled.insert(*dbid);
         } else if let Some(cause) = exit_cause(agents, *dbid, row) {
-            exited.push((*dbid, row.clone(), cause));
+            scan.exited.push(ExitedReplica { dbid: *dbid, row: row.clone(), cause });
         }
     }
 
-    (exited, settled)
+    scan
 }
 
-/// Returns whether a recovery has given the instance its first order.
+/// Returns whether an operation is recovering the instance, and has given it its first order.
 fn is_being_recovered(state: &CatalogState, instance: InstanceId) -> bool {
-    let has_begun = |recovery: &Recovery| {
-        recovery.instance == instance
-            && matches!(recovery.stage, RecoveryStage::Started | RecoveryStage::Readmitted)
-    };
-
-    let running = state.operations.iter().filter(|operation| operation.outcome.is_none());
-    let mut steps = running.filter_map(|operation| operation.steps.front());
-    steps.any(|step| matches!(step, Step::Recover(recoveries) if recoveries.iter().any(has_begun)))
+    state.running_operations().any(|operation| {
+        let Some(Step::Recover(recoveries)) = operation.steps.front() else { return false };
+        recoveries.iter().any(|recovery| {
+            recovery.instance == instance
+                && matches!(recovery.stage, RecoveryStage::Started | RecoveryStage::Readmitted)
+        })
+    })
 }
 
-/// Returns why the process of an instance has exited, if it ran under the current number.
+/// Returns why the process of an instance has exited, if it was started by the latest order.
 fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> {
     let status = agents.status(dbid, row)?;
     match status.process {
@@ -350,19 +415,8 @@ fn exit_cause(agents: &Agents, dbid: Dbid, row: &Instance) -> Option<ExitCause> 
 
 /// Returns the change that excludes a replica, unless it is a member.
 fn exclude(row: &Instance, config: &ShardConfig) -> Option<Change> {
-    let mut replicas = config.replicas.clone();
-    let replica = replicas.iter_mut().find(|replica| replica.instance == row.instance)?;
-    if replica.is_member {
+    if config.replica(row.instance)?.is_member {
         return None;
     }
-
-    replica.excluded = true;
-    Some(set_replicas(row.shard, config, replicas))
-}
-
-const fn requested_by(mode: RecoverMode) -> DesiredState {
-    match mode {
-        RecoverMode::Auto => DesiredState::Up,
-        RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
-    }
+    Some(set_replicas(row.shard, config, with_exclusion(config, row.instance, true)))
 }

@@ -1,7 +1,9 @@
-//! What the replicas have reported in this epoch.
+//! The progress that replicas have reported to this coordinator.
 //!
-//! Durable reports are collected until the next record contains them. Only recorded reports count
-//! (S6), but decisions consider the others too.
+//! Each replica reports once a second how much log it holds durably. The highest report is its
+//! *durable floor*, and a replica that returns with less has lost data (S6). Reports are collected
+//! here, and enter the catalog with the next change of their shard, or after [`RECORD_INTERVAL`].
+//! Only recorded reports survive the coordinator, but its decisions already consider the others.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use outrigger_net::ShardConfig;
 use outrigger_replica::internals::Growth;
 use outrigger_replica::{DurableReport, Register};
-use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
+use outrigger_wal::{DurableMark, InstanceId, Lsn, Micros, ShardId};
 
 use super::CATALOG;
 use super::connections::Connections;
@@ -25,11 +27,21 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// The reported progress of a replica.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReportedProgress {
+    /// The epoch that the replica has accepted.
     pub(super) epoch: u64,
+    /// The last epoch in its log.
     pub(super) log_epoch: u64,
     pub(super) durable: Lsn,
     pub(super) commit: Lsn,
     pub(super) applied: Lsn,
+}
+
+impl ReportedProgress {
+    /// Returns whether the primary is in a later epoch, and yet its log ends below the commits of
+    /// this replica. It must then have begun that epoch without them.
+    pub(super) fn has_commits_missing_from(&self, primary_floor: DurableMark) -> bool {
+        self.epoch < primary_floor.epoch && self.commit > primary_floor.lsn
+    }
 }
 
 /// The reports of all replicas.
@@ -156,20 +168,23 @@ impl ReplicaReports {
 
     /// Returns whether a mirror is in sync, and all in-sync replicas have reported in this epoch.
     pub(super) fn is_settled(&self, shard: ShardId, config: &ShardConfig) -> bool {
-        let epoch_of = |instance| self.progress(shard, instance).map(|progress| progress.epoch);
-        config.members().count() > 1
-            && config.members().all(|instance| epoch_of(instance) == Some(config.epoch.number))
+        let have_all_reported = config.members().all(|member| {
+            self.progress(shard, member).is_some_and(|report| report.epoch == config.epoch.number)
+        });
+        config.members().count() > 1 && have_all_reported
     }
 
     /// Returns the epoch and LSN at which the log of a replica ends, from its last report on this
     /// connection.
-    pub(super) fn log_end(&self, shard: ShardId, instance: InstanceId) -> Option<(u64, Lsn)> {
-        self.latest.get(&(shard, instance)).map(|report| (report.epoch, report.durable))
+    pub(super) fn log_end(&self, shard: ShardId, instance: InstanceId) -> Option<DurableMark> {
+        let report = self.latest.get(&(shard, instance))?;
+        Some(DurableMark { epoch: report.epoch, lsn: report.durable })
     }
 
     /// Returns the key by which an election would rank the log of a connected replica (S5).
-    pub(super) fn rank(&self, shard: ShardId, instance: InstanceId) -> Option<(u64, Lsn)> {
-        self.latest.get(&(shard, instance)).map(|report| (report.log_epoch, report.durable))
+    pub(super) fn rank(&self, shard: ShardId, instance: InstanceId) -> Option<DurableMark> {
+        let report = self.latest.get(&(shard, instance))?;
+        Some(DurableMark { epoch: report.log_epoch, lsn: report.durable })
     }
 
     /// Forgets where the log of a disconnected replica ends.

@@ -1,8 +1,9 @@
 //! When the coordinator reviews all instances: their recovery, removal, orders and configurations.
 //!
-//! A review takes time in proportion to the cluster, and so does the number of heartbeats, reports
-//! and keepalives. So those routine events do not cause one. They only repeat it at a fixed pace,
-//! which picks up the little that they have changed for it.
+//! A review takes time in proportion to the size of the cluster. The number of heartbeats, reports
+//! and keepalives grows in the same way, so a review after each would take quadratic time. These
+//! routine events therefore cause at most one review per [`INTERVAL`], and any other event causes
+//! one at once.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! The catalog as this coordinator serves it: what every other part of the coordinator reads.
+//!
+//! It shows only applied records, which are committed. It also hides one difference between shards:
+//! the catalog stores the configurations of the data shards, while its own comes from the voters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +18,13 @@ use crate::catalog::{Catalog, CatalogState, ChangeOutcome};
 use crate::config::settings::{self, ClusterSettings};
 use crate::failover::detect::DetectOptions;
 
-/// A position in the history of the catalog: the applied LSN, and the version of its configuration.
-pub(super) type Revision = (Lsn, Option<ConfigVersion>);
+/// A position in the history of the catalog. It changes whenever the catalog or its configuration
+/// does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Revision {
+    pub(super) applied: Lsn,
+    config_version: Option<ConfigVersion>,
+}
 
 /// The applied catalog, the configuration of its own shard, and the epoch of this coordinator.
 #[derive(Debug)]
@@ -106,7 +114,8 @@ impl ServedCatalog {
 
     /// Returns the position up to which this coordinator knows the catalog.
     pub(super) fn revision(&self) -> Revision {
-        (self.catalog.applied(), self.own_config.as_ref().map(|own| own.version))
+        let config_version = self.own_config.as_ref().map(|own| own.version);
+        Revision { applied: self.catalog.applied(), config_version }
     }
 
     /// Returns whether administrators want the cluster to run.
@@ -118,6 +127,8 @@ impl ServedCatalog {
         self.read(settings::of)
     }
 
+    /// Returns the options of failure detection. Its intervals grow with the size of the cluster,
+    /// unless an administrator has set the probe interval.
     pub(super) fn detect_options(&self) -> DetectOptions {
         self.read(|state| {
             let options = DetectOptions::new(&settings::of(state), &settings::of(state));
@@ -160,8 +171,8 @@ impl ServedCatalog {
 
     /// Returns the name of an instance in messages: its dbid and place, or its id without a row.
     pub(super) fn name_of(&self, instance: InstanceId) -> String {
-        let name = |state: &CatalogState| state.row_of(instance).map(|(dbid, row)| row.label(dbid));
-        self.read(name).unwrap_or_else(|| instance.to_string())
+        let label = self.read(|state| state.row_of(instance).map(|(dbid, row)| row.label(dbid)));
+        label.unwrap_or_else(|| instance.to_string())
     }
 
     /// Returns the dbid of a shard's primary; `None` if it has no row.

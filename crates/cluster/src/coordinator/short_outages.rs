@@ -20,15 +20,15 @@ use outrigger_wal::{InstanceId, Micros};
 use super::Coordinator;
 use super::catalog_writes::RETRY_PAUSE;
 use super::outage_clock::OutageClock;
-use super::replica_changes::set_replicas;
-use crate::catalog::tables::Instance;
+use super::replica_changes::{set_replicas, with_exclusion};
+use crate::catalog::tables::{Dbid, Instance};
 use crate::catalog::{CatalogState, Change};
 use crate::failover::detect::{FailureReason, Health, Observation};
 
 /// The pause after a rejoin that has failed before the replica was in sync.
 const REJOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
-/// A replica's own count of its absence goes on until it is judged. A coordinator that was hit by
-/// the same outage needs some seconds before it can do that.
+/// A replica counts as absent until the coordinator has readmitted it. A coordinator that was hit
+/// by the same outage needs a few seconds to serve again, which must not count against the replica.
 const COORDINATOR_ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// The verdicts on the replicas that have failed or are not in sync.
@@ -85,55 +85,52 @@ impl Coordinator {
             let clock = &self.detection.clock;
             let evidence = Evidence { instance, observation, clock, limit, now: self.now };
             let keeps_stalling = evidence.keeps_stalling() && config.replicas.len() > 1;
-            let verdict = if config.is_member(instance) {
-                evidence.judge_member(before)
-            } else if config.is_excluded(instance) {
-                evidence.judge_excluded(before)
-            } else {
-                Some(evidence.judge_readmitted(before))
-            };
-            let Some(mut verdict) = verdict else { continue };
+            let Some(mut verdict) = evidence.judge(config, before) else { continue };
 
-            // A change is proposed again until the configuration shows it.
-            match &mut verdict {
-                Verdict::MayRejoin { due_at, .. }
-                    if observation.health.is_up()
-                        && observation.last_heard >= Some(*due_at)
-                        && self.can_rejoin(state, row, config) =>
-                {
-                    *due_at = self.now.plus(RETRY_PAUSE);
-                    self.detection.forget_flapping(config);
-                    changes.push(toggle_exclusion(row, config));
-                }
-                Verdict::FailedWhileRejoining { due_at } if *due_at <= self.now => {
-                    *due_at = self.now.plus(RETRY_PAUSE);
-                    changes.push(toggle_exclusion(row, config));
-                }
-                Verdict::Rejoining { .. } if matches!(before, Some(Verdict::MayRejoin { .. })) => {
-                    let text = format!("dbid {dbid} rejoins by itself after a short outage");
-                    changes.push(Change::Note { dbid: Some(dbid), text });
-                }
-                Verdict::Failed if keeps_stalling && before != Some(Verdict::Failed) => {
-                    let text = format!(
-                        "the disk of dbid {dbid} keeps stalling, so the replica no longer rejoins \
-                         by itself; check the disk"
-                    );
-                    changes.push(Change::Note { dbid: Some(dbid), text });
-                }
-                _ => {}
-            }
+            changes.extend(history_entry(dbid, before, verdict, keeps_stalling));
+            changes.extend(self.enforce_verdict(&mut verdict, observation, state, row, config));
             self.outages.verdicts.insert(instance, verdict);
         }
 
         changes
     }
 
+    /// Returns the change of configuration that a verdict calls for, if it is due. The change is
+    /// proposed again after each pause until the configuration shows it.
+    fn enforce_verdict(
+        &mut self,
+        verdict: &mut Verdict,
+        observation: Observation,
+        state: &CatalogState,
+        row: &Instance,
+        config: &ShardConfig,
+    ) -> Option<Change> {
+        let replicas = match verdict {
+            Verdict::MayRejoin { due_at, .. } => {
+                let is_back = observation.health.is_up() && observation.last_heard >= Some(*due_at);
+                if !is_back || !self.can_rejoin(state, row, config) {
+                    return None;
+                }
+
+                *due_at = self.now.plus(RETRY_PAUSE);
+                self.detection.forget_flapping(config);
+                with_exclusion(config, row.instance, false)
+            }
+            Verdict::FailedWhileRejoining { due_at } if *due_at <= self.now => {
+                *due_at = self.now.plus(RETRY_PAUSE);
+                with_exclusion(config, row.instance, true)
+            }
+            _ => return None,
+        };
+        Some(set_replicas(row.shard, config, replicas))
+    }
+
     /// Returns whether a replica still has its place, and has reported a log without commits that
     /// its primary would truncate (S10).
     fn can_rejoin(&self, state: &CatalogState, row: &Instance, config: &ShardConfig) -> bool {
-        let Some((log_epoch, _)) = self.reports.rank(row.shard, row.instance) else { return false };
+        let Some(log) = self.reports.rank(row.shard, row.instance) else { return false };
 
-        config.accepted_loss.is_none_or(|loss| loss.epoch <= log_epoch)
+        config.accepted_loss.is_none_or(|loss| loss.epoch <= log.epoch)
             && !self.may_have_lost_commits(state, row)
             && !config.is_replaced(row.instance)
     }
@@ -144,11 +141,23 @@ struct Evidence<'a> {
     instance: InstanceId,
     observation: Observation,
     clock: &'a OutageClock,
+    /// The setting `short_outage`. Zero means that no replica rejoins by itself.
     limit: Duration,
     now: Micros,
 }
 
 impl Evidence<'_> {
+    /// Returns the verdict that follows the one `before`; `None` if there is nothing to judge yet.
+    fn judge(&self, config: &ShardConfig, before: Option<Verdict>) -> Option<Verdict> {
+        if config.is_member(self.instance) {
+            self.judge_member(before)
+        } else if config.is_excluded(self.instance) {
+            self.judge_excluded(before)
+        } else {
+            Some(self.judge_readmitted(before))
+        }
+    }
+
     /// A member's failure is remembered, because its exclusion may be recorded much later.
     fn judge_member(&self, before: Option<Verdict>) -> Option<Verdict> {
         let is_still_failed = before == Some(Verdict::Failed) && !self.observation.health.is_up();
@@ -157,25 +166,44 @@ impl Evidence<'_> {
 
     /// Returns `None` while nothing shows that the same process is back.
     fn judge_excluded(&self, before: Option<Verdict>) -> Option<Verdict> {
-        let longest_absence = self.limit.saturating_add(COORDINATOR_ALLOWANCE);
+        if self.limit.is_zero() || self.has_failed() {
+            return Some(Verdict::Failed);
+        }
+        let Some(before) = before else { return self.judge_newly_excluded() };
+        if self.is_new_process() {
+            return Some(Verdict::Failed);
+        }
 
         Some(match before {
-            _ if self.limit.is_zero() || self.has_failed() => Verdict::Failed,
-            // The last heartbeat may be older than the first stream of this process.
-            None if !self.observation.health.is_up() || self.is_new_process() => return None,
-            _ if self.is_new_process() => Verdict::Failed,
-            None if self.absence().is_some_and(|absence| absence <= longest_absence) => {
-                Verdict::MayRejoin { due_at: self.now, failed_rejoins: 0 }
-            }
-            Some(waiting @ Verdict::MayRejoin { .. }) => waiting,
-            Some(Verdict::Rejoining { failed_rejoins }) => Verdict::MayRejoin {
+            Verdict::MayRejoin { .. } => before,
+            // It was excluded again before it caught up, so the next attempt waits longer.
+            Verdict::Rejoining { failed_rejoins } => Verdict::MayRejoin {
                 due_at: self.now.plus(REJOIN_BACKOFF.delay(failed_rejoins)),
                 failed_rejoins: failed_rejoins.saturating_add(1),
             },
-            _ => Verdict::Failed,
+            Verdict::FailedWhileRejoining { .. } | Verdict::Failed | Verdict::Recovering => {
+                Verdict::Failed
+            }
         })
     }
 
+    /// Judges an excluded replica for the first time, by the absence that it reports itself.
+    fn judge_newly_excluded(&self) -> Option<Verdict> {
+        if !self.observation.health.is_up() {
+            return None;
+        }
+
+        // A process that seems new gets no verdict, because its last heartbeat may be older than
+        // its first stream.
+        let absence = self.absence()?;
+        if absence <= self.limit.saturating_add(COORDINATOR_ALLOWANCE) {
+            Some(Verdict::MayRejoin { due_at: self.now, failed_rejoins: 0 })
+        } else {
+            Some(Verdict::Failed)
+        }
+    }
+
+    /// Judges a replica that is neither in sync nor excluded, and so is catching up.
     fn judge_readmitted(&self, before: Option<Verdict>) -> Verdict {
         match before {
             Some(
@@ -192,6 +220,7 @@ impl Evidence<'_> {
         }
     }
 
+    /// Returns whether the replica's fault is more than a short outage.
     fn has_failed(&self) -> bool {
         use FailureReason::{Disk, Refused, Silent, Stuck};
 
@@ -221,11 +250,22 @@ impl Evidence<'_> {
     }
 }
 
-/// Returns the change that readmits an excluded replica, or excludes a readmitted one.
-fn toggle_exclusion(row: &Instance, config: &ShardConfig) -> Change {
-    let mut replicas = config.replicas.clone();
-    for replica in replicas.iter_mut().filter(|replica| replica.instance == row.instance) {
-        replica.excluded = !replica.excluded;
-    }
-    set_replicas(row.shard, config, replicas)
+/// Returns the history entry that explains a new verdict, if an administrator should know of it.
+fn history_entry(
+    dbid: Dbid,
+    before: Option<Verdict>,
+    verdict: Verdict,
+    keeps_stalling: bool,
+) -> Option<Change> {
+    let text = match verdict {
+        Verdict::Rejoining { .. } if matches!(before, Some(Verdict::MayRejoin { .. })) => {
+            format!("dbid {dbid} rejoins by itself after a short outage")
+        }
+        Verdict::Failed if keeps_stalling && before != Some(Verdict::Failed) => format!(
+            "the disk of dbid {dbid} keeps stalling, so the replica no longer rejoins by itself; \
+             check the disk"
+        ),
+        _ => return None,
+    };
+    Some(Change::Note { dbid: Some(dbid), text })
 }

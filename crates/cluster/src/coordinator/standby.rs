@@ -1,20 +1,33 @@
-//! The replicas of the catalog itself: a standby is added and removed through the voters (S8).
+//! The standby: a second coordinator, whose replica of the catalog is a mirror.
 //!
-//! The rows of the shard [`CATALOG`] say which replicas are desired, and the catalog's
-//! configuration follows them.
+//! The catalog cannot record its own configuration, because it is unavailable just when its primary
+//! has to be replaced. A majority of the *voters*, which run in the agents, records it instead
+//! (S8).
 //!
-//! # Guarantees
+//! # Activation
+//! 1. `outrigger standby activate` sends its request to the standby, whose event loop
+//!    (`daemon/coordinator`) passes it to the voters. In a planned switchover the standby asks by
+//!    itself, in [`super::Coordinator::take_over_if_planned`].
+//! 2. The voters record a configuration with a higher epoch and the standby as primary, but only if
+//!    it is in the in-sync set, and so has every commit of the catalog.
+//!    [`outrigger_replica::internals::voters`] has the protocol.
+//! 3. The standby's replica becomes primary like any promoted mirror, and
+//!    [`super::Input::Serving`] makes its coordinator serve.
+//! 4. The old coordinator can commit nothing more, and the agents and instances refuse its orders
+//!    as soon as they have seen the higher epoch (S0).
+//!
+//! # Addition and removal
+//! This file adds and removes a standby. The catalog's rows for the shard [`CATALOG`] say which
+//! replicas are wanted, and the voters' configuration is made to follow them, one change at a time.
 //! - There is one standby, on another host than the coordinator.
 //! - A standby leaves the configuration once no commit waits for it. Its row is deleted once its
 //!   agent has removed its data.
 //! - A change that is not recorded yet is requested again, also by the next coordinator.
-//!
-//! [`outrigger_replica::internals::voters`] decides which changes of that configuration are recorded, and
-//! activates a standby.
 
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_replica::internals::Denial;
 use outrigger_wal::Micros;
 
 use super::CATALOG;
@@ -37,8 +50,8 @@ pub(super) struct StandbyChanges {
 
 /// The next change.
 enum Step {
-    /// Ask the voters to record this configuration of the catalog, in place of this version.
-    CatalogConfig(ConfigVersion, ShardConfig),
+    /// Ask the voters to replace the version `seen` of the catalog's configuration.
+    CatalogConfig { seen: ConfigVersion, new: ShardConfig },
     /// Record this change in the catalog.
     Row(Change),
 }
@@ -69,7 +82,7 @@ impl StandbyChanges {
         self.requested_at = Some(now);
 
         match step {
-            Step::CatalogConfig(seen, new) => {
+            Step::CatalogConfig { seen, new } => {
                 out.push(Action::SwapCatalogConfig { seen, new });
                 None
             }
@@ -88,42 +101,44 @@ pub(super) fn check_new_standby(
     catalog: &ServedCatalog,
     state: &CatalogState,
     row: &Instance,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let own_instance = catalog.identity().instance;
     let rows = state.instances.values().filter(|other| other.shard == CATALOG);
     let Some(coordinator) = rows.clone().find(|other| other.instance == own_instance) else {
-        return Err("the catalog has no row for the coordinator, because `outrigger init` did \
-                    not create this cluster"
-            .to_owned());
+        let text = "the catalog has no row for the coordinator, because `outrigger init` did \
+                    not create this cluster";
+        return Err(text.into());
     };
     if coordinator.host == row.host {
-        return Err(format!(
-            "host {} has the coordinator; the standby must be on another host",
-            row.host
-        ));
+        let text =
+            format!("host {} has the coordinator; the standby must be on another host", row.host);
+        return Err(text.into());
     }
 
     if coordinator.port() != row.port() {
-        return Err(format!(
+        let text = format!(
             "the standby must listen on the coordinator's port {}, not {}, because clients \
              expect it there",
             coordinator.port(),
             row.port()
-        ));
+        );
+        return Err(text.into());
     }
 
-    // A removed standby that no commit waits for stays in the catalog until its host has
-    // removed its data. It does not block a new one.
-    let has_left = |other: &Instance| {
-        let replica = catalog.own_config().and_then(|config| config.replica(other.instance));
-        other.desired_state == DesiredState::Removed && replica.is_none() && other.host != row.host
-    };
-    if let Some(other) =
-        rows.clone().find(|other| other.instance != own_instance && !has_left(other))
-    {
-        return Err(format!("there is a standby already, on host {}; remove it first", other.host));
+    let mut standbys = rows.filter(|other| other.instance != own_instance);
+    if let Some(other) = standbys.find(|other| blocks_new_standby(catalog, other, &row.host)) {
+        let text = format!("there is a standby already, on host {}; remove it first", other.host);
+        return Err(text.into());
     }
     Ok(())
+}
+
+/// Returns whether an existing standby rules out a new one on `host`. One that was removed and has
+/// left the configuration keeps its row until its data is deleted, but blocks only its own host.
+fn blocks_new_standby(catalog: &ServedCatalog, standby: &Instance, host: &str) -> bool {
+    let replica = catalog.own_config().and_then(|config| config.replica(standby.instance));
+    let has_left = standby.desired_state == DesiredState::Removed && replica.is_none();
+    !has_left || standby.host == host
 }
 
 /// Returns the next step for a replica of the catalog.
@@ -139,8 +154,8 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
 
     let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
     match (row.desired_state, config.replica(row.instance)) {
-        // The row is that of this coordinator, which serves. If it stayed down, the agent would be
-        // told to stop the process.
+        // This coordinator was activated after an order to stop it. If the order stayed in its row,
+        // its agent would stop the serving process.
         (DesiredState::Down, _) if config.primary == row.instance => {
             Some(Step::Row(reissue(dbid, row, DesiredState::Up)))
         }
@@ -148,14 +163,16 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
         (DesiredState::New | DesiredState::Rebuild(_), Some(replica)) if replica.is_member => {
             Some(Step::Row(Change::ConfirmOrder { dbid, run: row.run }))
         }
+        // Its host has new addresses.
         (_, Some(replica)) if replica.addresses != row.addresses => {
             let moved = new.replicas.iter_mut().find(|replica| replica.instance == row.instance)?;
             moved.addresses.clone_from(&row.addresses);
-            Some(Step::CatalogConfig(config.version, new))
+            Some(Step::CatalogConfig { seen: config.version, new })
         }
+        // A new standby is listed first, and joins the in-sync set when it has caught up (S4).
         (wanted, None) if wanted.should_run() => {
             new.replicas.push(new_replica(row.instance, &row.addresses));
-            Some(Step::CatalogConfig(config.version, new))
+            Some(Step::CatalogConfig { seen: config.version, new })
         }
         _ => None,
     }
@@ -176,7 +193,7 @@ fn next_removal_step(
 
         let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
         new.replicas.retain(|replica| replica.instance != row.instance);
-        return Some(Step::CatalogConfig(config.version, new));
+        return Some(Step::CatalogConfig { seen: config.version, new });
     }
 
     let status = agents.last_status(dbid, row)?;

@@ -1,15 +1,18 @@
-//! The state of the cluster, for `outrigger state` and `outrigger recover`.
+//! The state of the cluster, for `outrigger state` and `outrigger recover`, and the routes for
+//! clients.
+//!
+//! It joins what the catalog records with what agents, reports and heartbeats have shown, and
+//! changes nothing. [`super::shard_status`] sums up the condition of each shard.
 
 use std::time::Duration;
 
-use outrigger_net::ShardConfig;
+use outrigger_net::{ReplicaInfo, ShardConfig};
 use outrigger_replica::internals::{SlotNeed, slot_time_left};
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 use super::{CATALOG, Coordinator};
 use crate::admin::{
-    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
-    ShardState,
+    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardState,
 };
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
@@ -19,7 +22,6 @@ use crate::client::routes::{Routes, RoutesVersion, ShardRoute};
 use crate::config::settings;
 use crate::failover::detect::{FailureReason, Health};
 use crate::failover::readiness::Readiness;
-use crate::failover::{Decision, PrimaryChange};
 use crate::placement::Role;
 
 impl Coordinator {
@@ -73,31 +75,31 @@ impl Coordinator {
             // New shards appear together, and only when the archive covers them.
             for shard in state.shards_in_use() {
                 let Some(config) = self.catalog.config_in(state, shard) else { continue };
-                let addresses_of = |instance| self.connections.client_addresses(shard, instance);
-                let mirrors = config.members().filter(|member| *member != config.primary);
-                let route = ShardRoute {
-                    epoch: config.epoch.number,
-                    primary: addresses_of(config.primary),
-                    mirrors: mirrors.map(addresses_of).filter(|list| !list.is_empty()).collect(),
-                };
-                routes.shards.insert(shard, route);
+                routes.shards.insert(shard, self.shard_route(shard, config));
             }
         });
 
         if routes.shards.is_empty() { None } else { Some(routes) }
     }
 
+    /// Returns the client addresses of a shard's primary and of its in-sync mirrors.
+    fn shard_route(&self, shard: ShardId, config: &ShardConfig) -> ShardRoute {
+        let mirrors = config.members().filter(|member| *member != config.primary);
+        let mirrors = mirrors.map(|mirror| self.connections.client_addresses(shard, mirror));
+        ShardRoute {
+            epoch: config.epoch.number,
+            primary: self.connections.client_addresses(shard, config.primary),
+            mirrors: mirrors.filter(|addresses| !addresses.is_empty()).collect(),
+        }
+    }
+
     /// Returns the status for the `gp_` tables. A pair that may not shrink keeps a dead mirror as a
     /// member, so its configuration alone would show it as up and in sync.
     fn segment_status(&self, config: &ShardConfig, instance: InstanceId) -> SegmentStatus {
-        let is_dead = |member| {
-            let observation = self.detection.observation(member);
-            observation.is_some_and(|observation| matches!(observation.health, Health::Dead { .. }))
-        };
-
         let mut segment = SegmentStatus::of(config, instance);
+        let mut mirrors = config.members().filter(|member| *member != config.primary);
         if !config.shrinks_on_failure()
-            && let Some(dead) = config.members().find(|it| *it != config.primary && is_dead(*it))
+            && let Some(dead) = mirrors.find(|mirror| self.detection.is_dead(*mirror))
         {
             segment.mode = SyncMode::NotInSync;
             if dead == instance {
@@ -109,12 +111,12 @@ impl Coordinator {
 
     fn instance_state(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> InstanceState {
         let config = self.catalog.config_in(state, row.shard);
-        let named = config.filter(|config| config.replica(row.instance).is_some());
+        let config = config.filter(|config| config.replica(row.instance).is_some());
 
         // Nothing is known of a process whose agent does not answer.
         let process = self.agents.status(dbid, row).map(|status| status.process.clone());
         let waiting = waiting_text(row, process.as_ref());
-        let health = self.detection.observation(row.instance).map(|observation| observation.health);
+        let health = self.detection.health(row.instance);
         let condition = match health {
             _ if waiting.is_some() => InstanceCondition::Other,
             Some(Health::Suspect { .. }) => InstanceCondition::Suspect,
@@ -134,13 +136,13 @@ impl Coordinator {
         InstanceState {
             dbid,
             row: row.clone(),
-            segment_status: named.map(|config| self.segment_status(config, row.instance)),
+            segment_status: config.map(|config| self.segment_status(config, row.instance)),
             condition,
             health_text: text,
             is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
             unreachable_addresses: self.unreachable_addresses(row),
             store_fault: self.detection.store_fault(row.instance),
-            readiness: named.and_then(|config| self.reported_readiness(row, config)),
+            readiness: config.and_then(|config| self.reported_readiness(row, config)),
             process,
         }
     }
@@ -161,192 +163,87 @@ impl Coordinator {
     fn unreachable_addresses(&self, row: &Instance) -> Vec<String> {
         let mut silent = self.detection.unreachable_addresses(row.instance);
         if self.detection.is_link_only(row.instance) {
-            let name = |address: &String| format!("{address} (UDP; it answers on TCP)");
-            silent.extend(row.addresses.iter().map(name));
+            for address in &row.addresses {
+                silent.push(format!("{address} (UDP; it answers on TCP)"));
+            }
         }
         silent
     }
 
-    /// Returns the condition of a shard, for programs and as text.
-    fn shard_status(
-        &self,
-        state: &CatalogState,
-        shard: ShardId,
-        config: &ShardConfig,
-    ) -> (ShardCondition, String) {
-        let name = |instance: InstanceId| {
-            state.row_of(instance).map_or(instance.to_string(), |(dbid, _)| format!("dbid {dbid}"))
-        };
-        let mut condition = ShardCondition::Steady;
-        let mut notes = Vec::new();
-
-        match self.primary_changes.decision(shard) {
-            None | Some(Decision::Nothing) => {
-                if let Some(PrimaryChange::Switchover { to, .. }) =
-                    self.primary_changes.pending(shard, config.epoch)
-                {
-                    return (ShardCondition::Changing, format!("switching over to {}", name(to)));
-                }
-                if self.records.has_failover(shard) {
-                    let text = "a failover waits for the catalog's commit".to_owned();
-                    return (ShardCondition::Changing, text);
-                }
-            }
-            Some(Decision::MirrorDown { mirrors }) => {
-                let waited_for = mirrors.iter().filter(|mirror| config.is_member(**mirror));
-                notes.extend(waited_for.map(|mirror| format!("{} down", name(*mirror))));
-            }
-            Some(Decision::Promote { to }) => {
-                return (ShardCondition::Changing, format!("promoting {}", name(*to)));
-            }
-            Some(Decision::SwitchoverThrough { mirror }) => {
-                let text = format!("switching over through {}", name(*mirror));
-                return (ShardCondition::Changing, text);
-            }
-            Some(Decision::WaitFor { replica }) => {
-                return (ShardCondition::Changing, format!("waiting for {}", name(*replica)));
-            }
-            Some(Decision::DoubleFault { replicas }) => {
-                let reported: Vec<_> = replicas
-                    .iter()
-                    .map(|replica| {
-                        let row = state.shards.get(&shard);
-                        let floor = row.map(|row| row.register.durable_floor(replica.instance).lsn);
-                        let durable = replica.durable.max(floor).unwrap_or_default();
-                        let sync = if replica.is_member { "in sync" } else { "not in sync" };
-                        format!("{} {sync}, durable to {durable}", name(replica.instance))
-                    })
-                    .collect();
-
-                return (
-                    ShardCondition::DoubleFault,
-                    format!("double fault: {}", reported.join("; ")),
-                );
-            }
-            Some(other) => {
-                let condition = match other {
-                    Decision::Shutdown { .. } => ShardCondition::Changing,
-                    _ => ShardCondition::Steady,
-                };
-                return (condition, other.as_str().to_owned());
-            }
-        }
-
-        if shard != CATALOG && !self.is_reachable(shard, config.primary) {
-            notes.push("the primary is not connected".to_owned());
-        }
-
-        if self.detection.lacks_min_in_sync(config) {
-            condition = ShardCondition::BelowMinInSync;
-            notes.push("writes wait for `min_in_sync`".to_owned());
-        }
-
-        for instance in config.members() {
-            let Some(readiness) = self.detection.readiness(instance, config.epoch) else {
-                continue;
-            };
-            if condition == ShardCondition::BelowMinInSync && !readiness.is_held_up() {
-                continue;
-            }
-
-            if let Some(reason) = readiness.waits_for {
-                notes.push(format!("{} is not ready: {reason}", name(instance)));
-            } else if instance == config.primary && !readiness.is_serving {
-                notes.push(format!("{} does not serve yet", name(instance)));
-            } else if readiness.is_serving && self.connections.lacks_client_address(shard, instance)
-            {
-                notes.push(format!("{} has announced no client address", name(instance)));
-            }
-        }
-
-        for replica in &config.replicas {
-            let progress = if replica.excluded {
-                "excluded"
-            } else if self.detection.is_unlinked(replica.instance) {
-                "has no link to its primary"
-            } else if !replica.is_member {
-                "catching up"
-            } else {
-                continue;
-            };
-            notes.push(format!("{} {progress}", name(replica.instance)));
-        }
-
-        // S10: shown until all replicas have the log of the promoted one.
-        if let Some(loss) = config.accepted_loss
-            && !notes.is_empty()
-            && shard != CATALOG
-        {
-            notes.push(format!(
-                "data loss after LSN {} was accepted in epoch {}",
-                loss.end, loss.epoch
-            ));
-        }
-
-        let text = if notes.is_empty() { "ok".to_owned() } else { notes.join(", ") };
-        (condition, text)
-    }
-
     fn shard_state(&self, state: &CatalogState, shard: ShardId) -> Option<ShardState> {
         let config = self.catalog.config_in(state, shard)?;
+        let replicas =
+            config.replicas.iter().map(|replica| self.replica_state(state, shard, config, replica));
+        let status = self.shard_status(state, shard, config);
+
+        // The catalog has no row for its own shard.
         let row = state.shards.get(&shard);
-        let progress_of = |instance| self.reports.progress(shard, instance);
-        let durable_of = |instance| {
-            progress_of(instance)
-                .map(|progress| progress.durable)
-                .or_else(|| row.map(|row| row.register.durable_floor(instance).lsn))
-                .unwrap_or_default()
-        };
-
-        let newest = durable_of(config.primary);
-        let budget = settings::of::<outrigger_node::ReplicaSettings>(state).slot_budget();
-        let rate = self.reports.log_growth(shard);
-        let heartbeat_of = |instance| self.detection.observation(instance)?.last_heartbeat;
-        let free_bytes_of = |instance| Some(u64::from(heartbeat_of(instance)?.free_mib?) << 20);
-
-        let replicas = config.replicas.iter().map(|replica| {
-            let instance = replica.instance;
-            let progress = progress_of(instance);
-            let durable = durable_of(instance);
-            let lag_bytes = newest.since(durable);
-            let need = SlotNeed {
-                blocks_commits: replica.is_member,
-                behind_bytes: lag_bytes,
-                away: Duration::ZERO,
-            };
-
-            ReplicaState {
-                instance,
-                addresses: replica.addresses.clone(),
-                client_addresses: self.connections.client_addresses(shard, instance),
-                role: if instance == config.primary { Role::Primary } else { Role::Mirror },
-                in_sync: replica.is_member,
-                excluded: replica.excluded,
-                is_reachable: self.is_reachable(shard, instance),
-                durable,
-                commit: progress.map(|progress| progress.commit),
-                applied: progress.map(|progress| progress.applied),
-                lag_bytes,
-                slot_left_ms: slot_time_left(&need, &budget, free_bytes_of(config.primary), rate)
-                    .map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
-                free_bytes: free_bytes_of(instance),
-                usage: heartbeat_of(instance).map(|heartbeat| heartbeat.usage),
-            }
-        });
-
-        let (condition, note) = self.shard_status(state, shard, config);
+        let own = self.catalog.identity();
         Some(ShardState {
             shard,
-            log: row.map_or(self.catalog.identity().log, |row| row.log),
-            segment_bytes: row
-                .map_or(self.catalog.identity().segment_bytes, |row| row.segment_bytes),
+            log: row.map_or(own.log, |row| row.log),
+            segment_bytes: row.map_or(own.segment_bytes, |row| row.segment_bytes),
             version: config.version,
             epoch: config.epoch,
             primary: config.primary,
             replicas: replicas.collect(),
-            condition,
-            note,
+            condition: status.condition,
+            note: status.note,
         })
+    }
+
+    fn replica_state(
+        &self,
+        state: &CatalogState,
+        shard: ShardId,
+        config: &ShardConfig,
+        replica: &ReplicaInfo,
+    ) -> ReplicaState {
+        let instance = replica.instance;
+        let progress = self.reports.progress(shard, instance);
+        let durable = self.known_durable(state, shard, instance);
+        let lag_bytes = self.known_durable(state, shard, config.primary).since(durable);
+
+        // How long the primary can still retain the log that this replica lacks.
+        let need = SlotNeed {
+            blocks_commits: replica.is_member,
+            behind_bytes: lag_bytes,
+            away: Duration::ZERO,
+        };
+        let budget = settings::of::<outrigger_node::ReplicaSettings>(state).slot_budget();
+        let rate = self.reports.log_growth(shard);
+        let slot_left = slot_time_left(&need, &budget, self.free_bytes(config.primary), rate);
+
+        ReplicaState {
+            instance,
+            addresses: replica.addresses.clone(),
+            client_addresses: self.connections.client_addresses(shard, instance),
+            role: if instance == config.primary { Role::Primary } else { Role::Mirror },
+            in_sync: replica.is_member,
+            excluded: replica.excluded,
+            is_reachable: self.is_reachable(shard, instance),
+            durable,
+            commit: progress.map(|progress| progress.commit),
+            applied: progress.map(|progress| progress.applied),
+            lag_bytes,
+            slot_left_ms: slot_left.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+            free_bytes: self.free_bytes(instance),
+            usage: self.detection.last_heartbeat(instance).map(|heartbeat| heartbeat.usage),
+        }
+    }
+
+    /// Returns the durable LSN of a replica from its last report, or else from the catalog.
+    fn known_durable(&self, state: &CatalogState, shard: ShardId, instance: InstanceId) -> Lsn {
+        if let Some(progress) = self.reports.progress(shard, instance) {
+            return progress.durable;
+        }
+        let row = state.shards.get(&shard);
+        row.map(|row| row.register.durable_floor(instance).lsn).unwrap_or_default()
+    }
+
+    fn free_bytes(&self, instance: InstanceId) -> Option<u64> {
+        let free_mib = self.detection.last_heartbeat(instance)?.free_mib?;
+        Some(u64::from(free_mib) << 20)
     }
 }
 

@@ -1,4 +1,7 @@
 //! Forced promotions that wait for the old primary to step down (S10).
+//!
+//! [`super::forced_promotion`] sends the request, and continues when it is finished: when the
+//! primary has answered, the time is over, or the shard has begun another epoch.
 
 use std::collections::BTreeMap;
 

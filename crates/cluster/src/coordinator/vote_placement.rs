@@ -5,12 +5,12 @@
 //! - A host that is down hands its vote to a free host, unless an administrator gave it the vote.
 //! - The list grows to three voters, and to five, as soon as there are enough hosts. New votes
 //!   go to the racks with the fewest.
-//! - With fewer than three hosts, only the coordinator's votes. Two votes would need both hosts, and
-//!   this way the other one may fail.
+//! - With fewer than three hosts, only the coordinator's host votes. A majority of two votes would
+//!   need both hosts, whereas with one vote the other host may fail.
 //!
 //! A change needs a majority of both lists, and all other changes wait for it. So none is proposed
-//! that would lack one. Safety does not depend on this: [`outrigger_replica::internals::voters`] has
-//! the protocol.
+//! that would lack one. Safety does not depend on this: [`outrigger_replica::internals::voters`]
+//! has the protocol.
 
 use outrigger_replica::internals::voters::{MAX_VOTERS, VoterChange, VoterId};
 
@@ -30,12 +30,14 @@ pub fn first_voters<'a>(hosts: &'a [Host], coordinator_host: &str) -> Vec<&'a Ho
 
     let mut chosen: Vec<usize> = Vec::new();
     while chosen.len() < count {
-        let votes_beside = |index: usize| {
-            chosen.iter().filter(|voter| hosts[**voter].rack == hosts[index].rack).count()
-        };
+        // The coordinator's host comes first, and then a host of the rack with the fewest votes.
         let free = (0..hosts.len()).filter(|index| !chosen.contains(index));
-        let next =
-            free.min_by_key(|index| (hosts[*index].name != coordinator_host, votes_beside(*index)));
+        let next = free.min_by_key(|index| {
+            let host = &hosts[*index];
+            let votes_in_rack =
+                chosen.iter().filter(|voter| hosts[**voter].rack == host.rack).count();
+            (host.name != coordinator_host, votes_in_rack)
+        });
         let Some(next) = next else { break };
         chosen.push(next);
     }
@@ -87,37 +89,23 @@ impl Vote<'_> {
 
     /// Returns whether its agent has shown this voter since it connected.
     fn is_confirmed(&self) -> bool {
-        self.status == VoteStatus::Voting && self.place.is_some_and(|it| it.voter == Some(self.id))
+        self.status == VoteStatus::Voting
+            && self.place.is_some_and(|place| place.voter == Some(self.id))
+    }
+
+    /// Returns whether an administrator has given the vote to its host.
+    fn is_given(&self) -> bool {
+        self.place.is_some_and(|place| place.should_vote == Some(true))
     }
 }
 
 impl VotePlacement<'_> {
-    /// Returns the next change of the list.
+    /// Returns the next change of the list. Existing votes are put right before any is added.
     pub(super) fn next_change(&self) -> Option<VoterChange> {
         let free = self.free_places();
         let first_free = free.first().copied();
-
-        for vote in &self.votes {
-            let destination = match vote.place {
-                // The host was removed, or an administrator has taken its vote.
-                None | Some(Place { should_vote: Some(false), .. }) => first_free,
-                Some(place) if self.has_new_voter(&place) => Some(place),
-                Some(place) if place.voter == Some(vote.id) => {
-                    if place.host.agent_addresses == vote.addresses {
-                        continue;
-                    }
-                    Some(place)
-                }
-                Some(Place { should_vote: None, .. }) if vote.is_overdue && !free.is_empty() => {
-                    first_free
-                }
-                Some(_) => continue,
-            };
-
-            if self.can_change(Some(vote.id), destination) {
-                let add = Vec::from_iter(destination.and_then(Place::list_entry));
-                return Some(VoterChange { remove: Some(vote.id), add });
-            }
+        if let Some(change) = self.votes.iter().find_map(|vote| self.move_of(vote, first_free)) {
+            return Some(change);
         }
 
         let voters = self.votes.len();
@@ -132,28 +120,50 @@ impl VotePlacement<'_> {
 
         let newcomer = first_free?;
         let should_join = voters < MAX_VOTERS && (can_grow || newcomer.should_vote.is_some());
-        if !should_join || !self.can_change(None, Some(newcomer)) {
+        if should_join { self.change(None, Some(newcomer)) } else { None }
+    }
+
+    /// Returns the change that moves, renews or drops a vote, if it cannot stay as it is.
+    fn move_of(&self, vote: &Vote<'_>, free: Option<Place<'_>>) -> Option<VoterChange> {
+        let destination = match vote.place {
+            // The host was removed, or an administrator has taken its vote.
+            None | Some(Place { should_vote: Some(false), .. }) => free,
+            // Its agent has lost the voter, and has been given a new one.
+            Some(place) if self.has_new_voter(&place) => Some(place),
+            // The voter is in its place, so only new addresses have to be recorded.
+            Some(place) if place.voter == Some(vote.id) => {
+                if place.host.agent_addresses == vote.addresses {
+                    return None;
+                }
+                Some(place)
+            }
+            // The host is down.
+            Some(Place { should_vote: None, .. }) if vote.is_overdue && free.is_some() => free,
+            Some(_) => return None,
+        };
+        self.change(Some(vote.id), destination)
+    }
+
+    /// Returns a change of the list, unless the old or the new list would lack a majority.
+    fn change(&self, remove: Option<VoterId>, add: Option<Place<'_>>) -> Option<VoterChange> {
+        if !self.can_change(remove, add) {
             return None;
         }
-
-        Some(VoterChange { remove: None, add: Vec::from_iter(newcomer.list_entry()) })
+        Some(VoterChange { remove, add: Vec::from_iter(add.and_then(Place::list_entry)) })
     }
 
     /// Returns the next step to a list with nothing but the coordinator's host. A vote that an
     /// administrator has given stays where it is.
     fn change_towards_coordinator(&self, free: &[Place<'_>]) -> Option<VoterChange> {
         let host = self.coordinator_host?;
-        let is_given = |vote: &Vote<'_>| vote.place.is_some_and(|it| it.should_vote == Some(true));
-        let other = self.votes.iter().find(|vote| !vote.is_on(host) && !is_given(vote))?;
+        let other = self.votes.iter().find(|vote| !vote.is_on(host) && !vote.is_given())?;
 
         let destination = if self.votes.iter().any(|vote| vote.is_on(host)) {
             None
         } else {
             Some(*free.iter().find(|place| place.host.name == host)?)
         };
-        let add = Vec::from_iter(destination.and_then(Place::list_entry));
-        self.can_change(Some(other.id), destination)
-            .then_some(VoterChange { remove: Some(other.id), add })
+        self.change(Some(other.id), destination)
     }
 
     /// Returns whether the list can do without the vote of this host.
@@ -167,8 +177,8 @@ impl VotePlacement<'_> {
         self.votes.iter().filter(|vote| Some(vote.id) != without).map(|vote| vote.status).collect()
     }
 
-    /// Counts like [`Self::count`], but an agent that has only connected may have lost its vote. A
-    /// list that needs such a vote could never be recorded, and never be taken back either.
+    /// Like [`Self::count`], but counts an agent only after it has shown its voter, because it may
+    /// have lost it. A list that needed such a vote could be neither recorded nor taken back.
     fn count_confirmed(&self, without: Option<VoterId>) -> VoteCount {
         let others = self.votes.iter().filter(|vote| Some(vote.id) != without);
         let mut count = self.count(without);
@@ -196,14 +206,16 @@ impl VotePlacement<'_> {
                 && !self.votes.iter().any(|vote| vote.is_on(&place.host.name))
         });
 
-        let votes_in = |rack: &Option<String>| {
-            let places = self.votes.iter().filter_map(|vote| vote.place);
-            places.filter(|place| place.host.rack == *rack).count()
-        };
-        free.sort_by_key(|place| (place.should_vote.is_none(), votes_in(&place.host.rack)));
+        free.sort_by_key(|place| (place.should_vote.is_none(), self.votes_in_rack_of(place.host)));
         free
     }
 
+    fn votes_in_rack_of(&self, host: &Host) -> usize {
+        let places = self.votes.iter().filter_map(|vote| vote.place);
+        places.filter(|place| place.host.rack == host.rack).count()
+    }
+
+    /// Returns whether the agent of a host has a voter that the list does not name.
     fn has_new_voter(&self, place: &Place<'_>) -> bool {
         place.voter.is_some_and(|id| self.votes.iter().all(|vote| vote.id != id))
     }

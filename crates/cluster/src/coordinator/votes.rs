@@ -1,7 +1,9 @@
 //! The votes of the agents: who has one, and the changes of the list.
 //!
-//! Every agent gets a voter with a random id. It has no influence until the list names it.
-//! [`super::vote_placement`] decides about the list.
+//! The voters record the configuration of the catalog, so a majority of them decides which
+//! coordinator serves (S8). Every agent is given a voter with a random id, which has no influence
+//! until the list of voters names it. This file polls the agents for their voters, and proposes the
+//! changes of the list that [`super::vote_placement`] chooses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +52,11 @@ impl Votes {
     pub(super) fn forget(&mut self, host: &str) {
         self.voters.remove(host);
         self.next_check = Micros(0);
+    }
+
+    /// Returns since when an absent voter has been absent.
+    fn absence_began(&self, voter: VoterId, now: Micros) -> Micros {
+        self.absent_since.get(&voter).copied().unwrap_or(now)
     }
 
     pub(super) fn deadline(&self, now: Micros) -> Option<Micros> {
@@ -136,9 +143,8 @@ impl Coordinator {
                 out.push(Action::ChangeVoters(change));
             }
 
-            let since = |id| self.votes.absent_since.get(&id).copied().unwrap_or(now);
             let absent = placement.votes.iter().filter(|vote| vote.status != VoteStatus::Voting);
-            absent.map(|vote| (vote.id, since(vote.id))).collect()
+            absent.map(|vote| (vote.id, self.votes.absence_began(vote.id, now))).collect()
         });
 
         self.votes.next_check = now.plus(CHECK_INTERVAL);
@@ -152,13 +158,14 @@ impl Coordinator {
         let list = &self.votes.recorded.as_ref()?.voters;
         self.catalog.read(|state| {
             let mut placement = self.vote_placement(state);
-            let lacks_voter = |place: &&Place<'_>| {
+            let without_voter = placement.places.iter().find(|place| {
                 place.voter.is_none() && self.agents.is_cooperating(&place.host.name)
-            };
-            if let Some(place) = placement.places.iter().find(lacks_voter) {
+            });
+            if let Some(place) = without_voter {
                 return Some(format!("the agent of {} cannot vote yet", place.host.name));
             }
 
+            // The vote of an absent host is about to move too, although it is not overdue yet.
             for vote in &mut placement.votes {
                 vote.is_overdue = vote.status != VoteStatus::Voting;
             }
@@ -187,6 +194,7 @@ impl Coordinator {
         votes
     }
 
+    /// Returns the recorded votes and the hosts, as the input of a decision about them.
     pub(super) fn vote_placement<'a>(&'a self, state: &'a CatalogState) -> VotePlacement<'a> {
         let places = state.hosts.values().map(|host| Place {
             host,
@@ -204,13 +212,15 @@ impl Coordinator {
         VotePlacement { votes, places, coordinator_host }
     }
 
+    /// Finds the host of a listed voter, and judges whether it can vote.
     fn vote<'a>(&self, list: &'a VoterList, id: VoterId, places: &[Place<'a>]) -> Vote<'a> {
         let addresses = list.addresses(id).unwrap_or_default();
         let by_address = places.iter().find(|place| {
             place.host.agent_addresses.iter().any(|address| addresses.contains(address))
         });
-        let by_id = || places.iter().find(|place| place.voter == Some(id));
-        let place = by_address.or_else(by_id).copied();
+        // A host whose addresses have changed is still recognised by its voter.
+        let place =
+            by_address.or_else(|| places.iter().find(|place| place.voter == Some(id))).copied();
 
         let status = match place {
             Some(Place { host, .. }) if self.agents.is_connected(&host.name) => {

@@ -20,6 +20,8 @@ const AGENTS_TIMEOUT: Duration = Duration::from_secs(50);
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
+    /// Records the stop, and waits until the instances have exited. The standby and this
+    /// coordinator stop only after the operation has ended.
     pub(super) fn stop_cluster(&self, context: &mut StepContext<'_>) {
         let state = context.state;
         if state.run_state != ClusterRunState::Stopped {
@@ -36,15 +38,10 @@ impl Coordinator {
 
     /// Starts the cluster if every shard has a replica that can start, or else the instances that
     /// should run and do not.
-    pub(super) fn start_cluster(&mut self, context: &mut StepContext<'_>) -> Result<(), String> {
+    pub(super) fn start_cluster(&mut self, context: &mut StepContext<'_>) -> Result<(), Denial> {
         let state = context.state;
         if state.run_state.is_running() {
-            for (dbid, row) in &state.instances {
-                let process = self.wanted_process(*dbid, row);
-                if matches!(process, Some(ProcessState::Exited { .. } | ProcessState::Stopped)) {
-                    context.changes.push(self.order(*dbid, row, row.desired_state));
-                }
-            }
+            self.start_missing_instances(context);
             return Ok(());
         }
 
@@ -61,23 +58,39 @@ impl Coordinator {
             Err(Denial { reason: DenialReason::NotReady, text }) if is_early => context.wait(text),
             result => {
                 self.operations.start_check = None;
-                context.changes = result.map_err(|denial| denial.text)?;
+                context.changes = result?;
                 context.changes.push(Change::SetRunState(ClusterRunState::Running));
             }
         }
         Ok(())
     }
 
-    /// Waits until all replicas that commits wait for are up. One that was excluded stays so.
-    pub(super) fn await_started(&self, context: &mut StepContext<'_>) -> Result<(), String> {
+    /// Repeats the order of each instance that should run, but whose process has exited or is
+    /// stopped.
+    fn start_missing_instances(&self, context: &mut StepContext<'_>) {
+        for (dbid, row) in &context.state.instances {
+            let process = self.wanted_process(*dbid, row);
+            if matches!(process, Some(ProcessState::Exited { .. } | ProcessState::Stopped)) {
+                context.changes.push(self.order(*dbid, row, row.desired_state));
+            }
+        }
+    }
+
+    /// Waits until all replicas that commits wait for are up. An excluded replica stays excluded.
+    pub(super) fn await_started(&self, context: &mut StepContext<'_>) -> Result<(), Denial> {
         let state = context.state;
         match &state.run_state {
             ClusterRunState::Running => {}
-            ClusterRunState::ShutDown { reason } => return Err(format!("it shut down: {reason}")),
-            _ => return Err("the cluster was stopped again".to_owned()),
+            ClusterRunState::ShutDown { reason } => {
+                return Err(format!("it shut down: {reason}").into());
+            }
+            _ => return Err("the cluster was stopped again".into()),
         }
 
         context.waits = self.replicas_to_await(context);
+
+        // The start check orders only the instances with data, so a stopped standby is ordered
+        // here.
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard == CATALOG) {
             if self.wanted_process(*dbid, row) == Some(&ProcessState::Stopped) {
                 context.changes.push(self.order(*dbid, row, row.desired_state));

@@ -1,10 +1,15 @@
 //! The steps that disturb a healthy cluster: switchovers (S9), restarts, and the stop of a host.
 //!
-//! They have a time limit, so that none happens long after its administrator has given up.
+//! A switchover of a data shard asks the primary to step down, and [`crate::coordinator::failover`]
+//! then promotes the mirror. For the catalog the standby reads the step from its own replica, and
+//! activates itself.
+//!
+//! These steps have a time limit, so that none happens long after its administrator has given up.
 
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
+use outrigger_replica::internals::Denial;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::StepContext;
@@ -14,7 +19,7 @@ use crate::catalog::CatalogState;
 use crate::catalog::operation::Step;
 use crate::catalog::tables::{DesiredState, Instance};
 use crate::coordinator::event::Action;
-use crate::coordinator::replica_changes::set_replicas;
+use crate::coordinator::replica_changes::bump_version;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
 use crate::failover::readiness::WaitReason;
@@ -26,12 +31,14 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(50);
 const ACTIVATION_PAUSE: Duration = Duration::from_secs(2);
 
 impl Coordinator {
+    /// Makes `to` the primary of its shard. If that is not possible, an optional switchover lets
+    /// the operation go on, and any other ends it.
     pub(super) fn switch_over(
         &mut self,
         to: InstanceId,
         is_optional: bool,
         context: &mut StepContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let row = row_of(context.state, to)?;
         let shard = row.shard;
         let is_late = self.now.since(context.since) >= STEP_TIMEOUT;
@@ -45,23 +52,19 @@ impl Coordinator {
 
         let is_switching = self.primary_changes.pending(shard, config.epoch).is_some()
             || self.records.has_failover(shard);
-        let is_eligible = config.is_member(to) && row.desired_state.should_run();
-        let reason = if !is_eligible {
-            "the replicas are not in sync; run `outrigger recover` first".to_owned()
-        } else if shard == CATALOG {
-            "the standby has not been activated, which needs a majority of the agents".to_owned()
-        } else if !self.detection.is_up(to) || !self.detection.is_up(config.primary) {
-            "not both replicas are up".to_owned()
-        } else if let Some(reason) = self.detection.why_unready(to, config.epoch) {
-            self.cannot_serve_text(row, reason)
-        } else {
-            if context.may_ask && !is_switching && !is_late {
-                self.request_switchover(shard, to, config.primary, context.out);
+        let reason = match self.switchover_obstacle(row, &config) {
+            Some(obstacle) => obstacle,
+            None => {
+                if context.may_ask && !is_switching && !is_late {
+                    self.request_switchover(shard, to, config.primary, context.out);
+                }
+                "the primary has not stepped down".to_owned()
             }
-            "the primary has not stepped down".to_owned()
         };
 
-        let may_succeed = is_eligible && !self.is_held_by_old_store(row);
+        // A switchover that has begun is awaited even after the time limit, because it may
+        // complete.
+        let may_succeed = is_running_member(row, &config) && !self.is_held_by_old_store(row);
         if is_switching || (may_succeed && !is_late) {
             context.wait(format!("content {shard}: {reason}"));
             return Ok(());
@@ -69,18 +72,34 @@ impl Coordinator {
 
         let failure = format!("content {shard} could not switch over: {reason}");
         if !is_optional {
-            return Err(failure);
+            return Err(failure.into());
         }
         context.fail(failure);
         Ok(())
     }
 
+    /// Returns why the primary cannot be asked now to switch over to this mirror.
+    fn switchover_obstacle(&self, mirror: &Instance, config: &ShardConfig) -> Option<String> {
+        let text = if !is_running_member(mirror, config) {
+            "the replicas are not in sync; run `outrigger recover` first"
+        } else if mirror.shard == CATALOG {
+            // The coordinator never asks: see `take_over_if_planned`.
+            "the standby has not been activated, which needs a majority of the agents"
+        } else if !self.detection.is_up(mirror.instance) || !self.detection.is_up(config.primary) {
+            "not both replicas are up"
+        } else {
+            let reason = self.detection.why_unready(mirror.instance, config.epoch)?;
+            return Some(self.cannot_serve_text(mirror, reason));
+        };
+        Some(text.to_owned())
+    }
+
     /// Refuses a switchover to a mirror that has been unable to serve for a while. A store that is
     /// only busy gets the time of the step to catch up.
-    pub(super) fn check_successor(&self, row: &Instance) -> Result<(), String> {
+    pub(super) fn check_successor(&self, row: &Instance) -> Result<(), Denial> {
         match self.readiness(row).waits_for {
             None | Some(WaitReason::Apply) => Ok(()),
-            Some(reason) => Err(self.cannot_serve_text(row, reason)),
+            Some(reason) => Err(self.cannot_serve_text(row, reason).into()),
         }
     }
 
@@ -98,42 +117,50 @@ impl Coordinator {
         primary: &Instance,
         config: &ShardConfig,
         context: &mut StepContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let shard = primary.shard;
         let elapsed = self.now.since(context.since);
         if shard != CATALOG && config.members().count() == 1 {
             self.readmit_old_primary(shard, config, context);
         }
 
-        // The in-sync set does not change with the primary, so only reports from the new epoch show
-        // that the shard is redundant again.
-        let is_settled = match shard {
-            CATALOG => self.replicas_to_await(context).is_empty() || elapsed >= STEP_TIMEOUT,
-            _ => {
-                let mut rows = config.members().filter_map(|member| context.state.row_of(member));
-                self.reports.is_settled(shard, config)
-                    && rows.all(|(_, row)| self.has_joined(row, context))
-            }
+        // After the activation of a standby, the new coordinator first has to hear every replica.
+        let is_settled = if shard == CATALOG {
+            self.replicas_to_await(context).is_empty() || elapsed >= STEP_TIMEOUT
+        } else {
+            self.is_redundant_again(shard, config, context)
         };
         if is_settled {
             // The new primary may already have asked to remove a mirror that was late. A new
             // version of the configuration makes that request fail, and the primary decides again.
             if shard != CATALOG {
-                context.changes.push(set_replicas(shard, config, config.replicas.clone()));
+                context.changes.push(bump_version(shard, config));
             }
             return Ok(());
         }
 
         let text = format!("content {shard} has switched over, but is not in sync again");
         if elapsed >= 2 * STEP_TIMEOUT {
-            return Err(text);
+            return Err(text.into());
         }
         context.wait(text);
         Ok(())
     }
 
-    /// A new primary goes on alone if the old one does not connect within the grace period. The old
-    /// one has not failed, so it need not wait for an administrator.
+    /// Returns whether a shard has a working mirror in its new epoch. The in-sync set does not
+    /// change with the primary, so only reports and heartbeats can show that.
+    fn is_redundant_again(
+        &self,
+        shard: ShardId,
+        config: &ShardConfig,
+        context: &StepContext<'_>,
+    ) -> bool {
+        let mut rows = config.members().filter_map(|member| context.state.row_of(member));
+        self.reports.is_settled(shard, config) && rows.all(|(_, row)| self.has_joined(row, context))
+    }
+
+    /// Readmits the old primary after a switchover. The new one goes on alone if the old one does
+    /// not connect within the grace period, but that is no failure which needs an administrator.
     fn readmit_old_primary(
         &self,
         shard: ShardId,
@@ -170,29 +197,32 @@ impl Coordinator {
             config.is_some_and(|config| config.primary != own && config.is_member(own));
 
         // A standby that replays its log passes through steps that were completed long ago.
-        let (applied, _) = self.catalog.revision();
+        let applied = self.catalog.revision().applied;
         let is_current =
             self.reports.progress(CATALOG, own).is_some_and(|progress| progress.durable <= applied);
         if !is_standby || !is_current || self.now < self.operations.activate_at {
             return;
         }
 
-        let administrator = self.catalog.read(|state| {
-            let waiting = state.running_operations().find(|operation| {
-        matches!(operation.steps.front(), Some(Step::Switchover { to, .. }) if *to == own)
-        })?;
-            if waiting.is_stale(self.utc_micros()) {
-                return None;
-            }
-            Some(waiting.administrator.clone())
-        });
-
-        if let Some(administrator) = administrator {
+        if let Some(administrator) = self.switchover_requester(own) {
             self.operations.activate_at = self.now.plus(ACTIVATION_PAUSE);
             out.push(Action::Activate { administrator });
         }
     }
 
+    /// Returns the administrator of the operation that waits for a switchover to `standby`.
+    fn switchover_requester(&self, standby: InstanceId) -> Option<String> {
+        self.catalog.read(|state| {
+            let waiting = state.running_operations().find(|operation| {
+                let step = operation.steps.front();
+                matches!(step, Some(Step::Switchover { to, .. }) if *to == standby)
+            })?;
+            (!waiting.is_stale(self.utc_micros())).then(|| waiting.administrator.clone())
+        })
+    }
+
+    /// Has the agent replace the process `pid` of an instance. A data replica is restarted only
+    /// while it is the mirror of a running primary, so that its shard keeps serving.
     pub(super) fn restart(&self, instance: InstanceId, pid: u32, context: &mut StepContext<'_>) {
         let Some((dbid, row)) = context.state.row_of(instance) else { return };
         let config = self.catalog.config_in(context.state, row.shard);
@@ -203,6 +233,7 @@ impl Coordinator {
         let obstacle = if self.agents.status(dbid, row).is_none() {
             "its agent does not answer"
         } else if self.pid_of(row) != Some(pid) {
+            // The old process is gone, which completes the step.
             return;
         } else if row.shard != CATALOG && !is_redundant {
             "it is not the mirror of a running primary"
@@ -234,14 +265,15 @@ impl Coordinator {
         context.out.push(Action::AskAgent { host: row.host.clone(), request });
     }
 
+    /// Orders every instance on a host to stop. Earlier steps have moved its primaries away.
     pub(super) fn stop_host(
         &self,
         host: &str,
         context: &mut StepContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         // The cluster may have changed since the plan.
         if let Some(shard) = self.primaries_to_move(context.state, host)?.first() {
-            return Err(format!("the primary of content {shard} is on host {host} again"));
+            return Err(format!("the primary of content {shard} is on host {host} again").into());
         }
 
         for (dbid, row) in &context.state.instances {
@@ -257,18 +289,19 @@ impl Coordinator {
         &self,
         host: &str,
         context: &mut StepContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let state = context.state;
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.host == host) {
             let name = row.label(*dbid);
             if row.desired_state.should_run() {
-                return Err(format!("{name} was started again meanwhile"));
+                return Err(format!("{name} was started again meanwhile").into());
             }
 
             let is_last_copy = self.is_member(state, row) && self.other_copies(state, row) == 0;
             if is_last_copy || self.is_primary(row) {
                 context.changes.push(self.order(*dbid, row, DesiredState::Up));
-                return Err(format!("{name} keeps running, because its content needs it by now"));
+                let text = format!("{name} keeps running, because its content needs it by now");
+                return Err(text.into());
             }
 
             if !self.agents.is_connected(host) && self.is_reachable(row.shard, row.instance) {
@@ -285,17 +318,15 @@ impl Coordinator {
 
     /// Counts the other replicas of its shard that are in sync, should run, and have not failed.
     pub(super) fn other_copies(&self, state: &CatalogState, row: &Instance) -> usize {
-        let others = state.instances.values().filter(|other| {
-            other.shard == row.shard
-                && other.instance != row.instance
-                && other.desired_state.should_run()
-                && self.is_member(state, other)
-                && self
-                    .detection
-                    .observation(other.instance)
-                    .is_none_or(|observation| !observation.health.is_dead())
-        });
-        others.count()
+        let replicas = state.instances.values().filter(|other| other.shard == row.shard);
+        let others = replicas.filter(|other| other.instance != row.instance);
+        others.filter(|other| self.is_working_copy(state, other)).count()
+    }
+
+    fn is_working_copy(&self, state: &CatalogState, row: &Instance) -> bool {
+        row.desired_state.should_run()
+            && self.is_member(state, row)
+            && !self.detection.is_dead(row.instance)
     }
 
     /// Returns the shards whose primary is on this host, if every shard would keep enough in-sync
@@ -304,29 +335,14 @@ impl Coordinator {
         &self,
         state: &CatalogState,
         host: &str,
-    ) -> Result<Vec<ShardId>, String> {
+    ) -> Result<Vec<ShardId>, Denial> {
         check_host(state, host)?;
 
         let mut primaries = Vec::new();
         for row in state.instances.values().filter(|row| row.host == host) {
             let shard = row.shard;
             let Some(config) = self.catalog.config_in(state, shard) else { continue };
-            let elsewhere = self.other_copies(state, row);
-            if elsewhere == 0 && shard == CATALOG {
-                return Err(format!(
-                    "host {host} has the coordinator, and no standby is in sync; see `outrigger \
-                     state -f`, or create one with `outrigger standby init`"
-                ));
-            } else if elsewhere == 0 {
-                return Err(format!(
-                    "content {shard} would have no in-sync replica outside of host {host}; recover \
-                     it first"
-                ));
-            } else if elsewhere < config.required_copies() {
-                return Err(format!(
-                    "writes to content {shard} would wait; lower `min_in_sync` first"
-                ));
-            }
+            self.check_may_stop(state, row, config)?;
 
             if config.primary == row.instance {
                 primaries.push(shard);
@@ -335,4 +351,34 @@ impl Coordinator {
 
         Ok(primaries)
     }
+
+    /// Refuses to stop a replica without which its shard could not commit.
+    fn check_may_stop(
+        &self,
+        state: &CatalogState,
+        row: &Instance,
+        config: &ShardConfig,
+    ) -> Result<(), Denial> {
+        let Instance { shard, host, .. } = row;
+        let text = match self.other_copies(state, row) {
+            0 if *shard == CATALOG => format!(
+                "host {host} has the coordinator, and no standby is in sync; see `outrigger state \
+                 -f`, or create one with `outrigger standby init`"
+            ),
+            0 => format!(
+                "content {shard} would have no in-sync replica outside of host {host}; recover it \
+                 first"
+            ),
+            copies if copies < config.required_copies() => {
+                format!("writes to content {shard} would wait; lower `min_in_sync` first")
+            }
+            _ => return Ok(()),
+        };
+        Err(text.into())
+    }
+}
+
+/// Returns whether a replica is in sync and should run.
+fn is_running_member(row: &Instance, config: &ShardConfig) -> bool {
+    config.is_member(row.instance) && row.desired_state.should_run()
 }

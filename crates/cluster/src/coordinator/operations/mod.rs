@@ -1,4 +1,9 @@
-//! Advances the operations in the catalog.
+//! Operations: the work of administrators that takes several steps, such as a recovery or a
+//! restart.
+//!
+//! [`submission`] stores an operation in the catalog, as the list of steps that [`planning`] has
+//! made. This file then evaluates its first step again and again, until the step has nothing left
+//! to wait for. [`Coordinator::take_step`] leads to the code of each step.
 //!
 //! A step compares the cluster with its goal, and proposes what is missing. The operation's own row
 //! is written after those changes, so a coordinator that takes over in between repeats the step and
@@ -10,12 +15,15 @@ mod maintenance;
 mod new_shards;
 mod planning;
 mod recovery;
+mod removal;
+mod replica_state;
 mod start_check;
 mod submission;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use outrigger_replica::internals::Denial;
 use outrigger_wal::Micros;
 
 use self::start_check::StartCheck;
@@ -46,9 +54,9 @@ const MAX_MESSAGES: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Operations {
     commands: VecDeque<(Requester, Command)>,
-    /// The batch that the catalog is deciding, and the operation whose step has proposed it.
-    batch: Option<(u64, Option<OperationId>)>,
-    /// Whether a record of this epoch was applied, and with it all of the earlier coordinators.
+    batch: Option<PendingBatch>,
+    /// Whether a record of this epoch has been applied, and so every record of earlier
+    /// coordinators.
     is_current: bool,
     attempts: BTreeMap<OperationId, Attempt>,
     /// The revision of the catalog at which the steps were last evaluated.
@@ -57,6 +65,14 @@ pub(super) struct Operations {
     pub(super) start_check: Option<StartCheck>,
     /// When this standby may next ask to be activated.
     activate_at: Micros,
+}
+
+/// The batch of changes that the catalog is deciding.
+#[derive(Clone, Copy, Debug)]
+struct PendingBatch {
+    id: u64,
+    /// The operation whose step has proposed it; `None` if no step has.
+    operation: Option<OperationId>,
 }
 
 /// This coordinator's work on the present step of an operation.
@@ -70,6 +86,22 @@ struct Attempt {
     /// When changes that the catalog refused may be proposed again.
     propose_at: Micros,
     waits: Vec<Wait>,
+}
+
+impl Attempt {
+    /// Returns whether the step may send requests to peers now, and if so begins the next pause.
+    fn take_turn_to_ask(&mut self, now: Micros) -> bool {
+        let may_ask = self.ask_at <= now;
+        if may_ask {
+            self.ask_at = now.plus(RETRY_PAUSE);
+        }
+        may_ask
+    }
+
+    /// Returns whether anything that the step waits for has advanced since the last evaluation.
+    fn has_advanced(&self, waits: &[Wait]) -> bool {
+        waits.iter().zip(&self.waits).any(|(new, old)| new.position > old.position)
+    }
 }
 
 /// One evaluation of a step. The step is complete if it adds nothing to wait for.
@@ -116,13 +148,15 @@ impl Operations {
     }
 
     pub(super) fn check_invariants(&self, batches: &ChangeBatches) {
-        if let Some((batch, _)) = self.batch {
-            assert!(batches.contains(batch), "the operations wait for a batch that is gone");
+        if let Some(batch) = self.batch {
+            assert!(batches.contains(batch.id), "the operations wait for a batch that is gone");
         }
     }
 }
 
 impl Coordinator {
+    /// Carries out queued commands, and evaluates the present step of each operation if that is
+    /// due.
     pub(super) fn settle_operations(&mut self, out: &mut Vec<Action>) {
         if self.catalog.epoch().is_none() {
             return self.take_over_if_planned(out);
@@ -153,6 +187,8 @@ impl Coordinator {
         let has_work = !operations.commands.is_empty() || state.running_operations().count() > 0;
         operations.next_check = if has_work { Some(self.now.plus(CHECK_INTERVAL)) } else { None };
 
+        // An earlier coordinator may have left records that are not applied yet. An empty record
+        // is written first, because all of them are applied before it.
         if has_work && !operations.is_current {
             let barrier = vec![Change::RecordReports { reports: Vec::new() }];
             return self.record_step(None, BatchOrder::Concurrent, barrier, out);
@@ -171,83 +207,86 @@ impl Coordinator {
         }
     }
 
+    /// Evaluates the present step of an operation, and proposes its changes with the updated row.
     fn advance_operation(&mut self, state: &CatalogState, row: &Operation, out: &mut Vec<Action>) {
-        let id = row.id;
-        let now = self.now;
         let mut operation = row.clone();
-        let Some(mut step) = operation.steps.pop_front() else { return };
+        let Some(step) = operation.steps.pop_front() else { return };
 
-        let mut attempt = match self.operations.attempts.remove(&id) {
-            Some(attempt) if attempt.step == row.completed_steps => attempt,
-            _ => {
-                out.push(Action::Event(Event::OperationStep { id, step: self.describe(&step) }));
-                Attempt { step: row.completed_steps, since: now, ..Attempt::default() }
-            }
-        };
-        if now < attempt.propose_at {
-            self.operations.attempts.insert(id, attempt);
+        let mut attempt = self.take_attempt(row, &step, out);
+        if self.now < attempt.propose_at {
+            self.operations.attempts.insert(row.id, attempt);
             return;
         }
 
-        let since = attempt.since;
-        let may_ask = attempt.ask_at <= now;
-        if may_ask {
-            attempt.ask_at = now.plus(RETRY_PAUSE);
-        }
-
-        // These steps change a row and a configuration, and the second change relies on the first.
-        let order = match step {
-            Step::AddReplicas(_) | Step::AddShards(_) | Step::Remove(_) => BatchOrder::Sequential,
-            _ => BatchOrder::Concurrent,
+        let order = batch_order(&step);
+        let mut context = StepContext {
+            state,
+            operation,
+            since: attempt.since,
+            may_ask: attempt.take_turn_to_ask(self.now),
+            changes: Vec::new(),
+            waits: Vec::new(),
+            out,
         };
-        let changes = Vec::new();
-        let waits = Vec::new();
-        let mut context = StepContext { state, operation, since, may_ask, changes, waits, out };
-
-        let utc_micros = self.utc_micros();
-        let result = if row.is_stale(utc_micros) {
-            Err(format!("no progress for {STALE_MINUTES} minutes while {}", self.describe(&step)))
-        } else {
-            self.take_step(&mut step, &mut context)
-        };
-
-        match result {
-            Ok(()) if !context.waits.is_empty() => context.operation.steps.push_front(step),
-            Ok(()) => context.operation.completed_steps = row.completed_steps.saturating_add(1),
-            Err(reason) => {
-                context.fail(reason);
-                context.operation.steps.clear();
-            }
-        }
-
+        self.run_step(row, step, &mut context);
         let StepContext { mut operation, mut changes, waits, out, .. } = context;
-        let has_moved =
-            waits.iter().zip(&attempt.waits).any(|(new, old)| new.position > old.position);
-        let is_due = row.stalled_for(utc_micros) >= PROGRESS_INTERVAL;
-        if operation != *row || (has_moved && is_due) {
+
+        // A long copy changes nothing in the row, so its progress is recorded now and then.
+        let utc_micros = self.utc_micros();
+        let is_progress_due = row.stalled_for(utc_micros) >= PROGRESS_INTERVAL;
+        if operation != *row || (is_progress_due && attempt.has_advanced(&waits)) {
             operation.progressed_at = utc_micros;
         }
-
-        self.operations.attempts.insert(id, Attempt { waits, ..attempt });
-        if operation.steps.is_empty() {
-            let has_failed = !operation.failures.is_empty();
-            operation.outcome.get_or_insert(if has_failed {
-                Outcome::Failed
-            } else {
-                Outcome::Done
-            });
-        }
+        self.operations.attempts.insert(row.id, Attempt { waits, ..attempt });
 
         if operation != *row {
             changes.push(Change::PutOperations(vec![operation]));
         }
         if !changes.is_empty() {
-            self.record_step(Some(id), order, changes, out);
+            self.record_step(Some(row.id), order, changes, out);
+        }
+    }
+
+    /// Takes out the attempt at the present step of an operation, or begins one.
+    fn take_attempt(&mut self, row: &Operation, step: &Step, out: &mut Vec<Action>) -> Attempt {
+        match self.operations.attempts.remove(&row.id) {
+            Some(attempt) if attempt.step == row.completed_steps => attempt,
+            _ => {
+                let event = Event::OperationStep { id: row.id, step: self.describe(step) };
+                out.push(Action::Event(event));
+                Attempt { step: row.completed_steps, since: self.now, ..Attempt::default() }
+            }
+        }
+    }
+
+    /// Evaluates a step, and enters the result in the operation of `context`.
+    fn run_step(&mut self, row: &Operation, mut step: Step, context: &mut StepContext<'_>) {
+        let result = if row.is_stale(self.utc_micros()) {
+            let activity = self.describe(&step);
+            Err(format!("no progress for {STALE_MINUTES} minutes while {activity}").into())
+        } else {
+            self.take_step(&mut step, context)
+        };
+
+        match result {
+            Ok(()) if !context.waits.is_empty() => context.operation.steps.push_front(step),
+            Ok(()) => context.operation.completed_steps = row.completed_steps.saturating_add(1),
+            Err(Denial { text, .. }) => {
+                context.fail(text);
+                context.operation.steps.clear();
+            }
+        }
+
+        let operation = &mut context.operation;
+        if operation.steps.is_empty() {
+            let outcome =
+                if operation.failures.is_empty() { Outcome::Done } else { Outcome::Failed };
+            operation.outcome.get_or_insert(outcome);
         }
     }
 
     /// Evaluates a step once. An error ends the whole operation.
-    fn take_step(&mut self, step: &mut Step, context: &mut StepContext<'_>) -> Result<(), String> {
+    fn take_step(&mut self, step: &mut Step, context: &mut StepContext<'_>) -> Result<(), Denial> {
         let state = context.state;
         match step {
             Step::AddReplicas(spec) => context.changes = self.replica_additions(state, spec)?,
@@ -256,11 +295,7 @@ impl Coordinator {
             Step::AddShards(spec) => self.add_shards(spec, context)?,
             Step::RemoveShards => self.remove_shards(context),
             Step::AwaitRows => context.waits.extend(super::expansion::remaining(state)),
-            Step::AwaitVotes => match self.pending_vote_change() {
-                Some(text) if self.now.since(context.since) < VOTES_TIMEOUT => context.wait(text),
-                Some(text) => context.warn(format!("{text}; see `outrigger votes`")),
-                None => {}
-            },
+            Step::AwaitVotes => self.await_votes(context),
             Step::Switchover { to, is_optional } => self.switch_over(*to, *is_optional, context)?,
             Step::Restart { instance, pid } => self.restart(*instance, *pid, context),
             Step::StopHost(host) => self.stop_host(host, context)?,
@@ -273,8 +308,18 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Waits for a while until the votes have moved. They also move without the operation, so a
+    /// delay is only a warning.
+    fn await_votes(&self, context: &mut StepContext<'_>) {
+        let Some(text) = self.pending_vote_change() else { return };
+        if self.now.since(context.since) < VOTES_TIMEOUT {
+            context.wait(text);
+        } else {
+            context.warn(format!("{text}; see `outrigger votes`"));
+        }
+    }
+
     fn describe(&self, step: &Step) -> String {
-        let name = |instance| self.catalog.name_of(instance);
         match step {
             Step::AddReplicas(_) => "creating replicas".to_owned(),
             Step::Recover(_) => "bringing replicas in sync".to_owned(),
@@ -283,8 +328,12 @@ impl Coordinator {
             Step::RemoveShards => "removing the new contents".to_owned(),
             Step::AwaitRows => "moving rows".to_owned(),
             Step::AwaitVotes => "placing the votes".to_owned(),
-            Step::Switchover { to, .. } => format!("switching over to {}", name(*to)),
-            Step::Restart { instance, .. } => format!("restarting {}", name(*instance)),
+            Step::Switchover { to, .. } => {
+                format!("switching over to {}", self.catalog.name_of(*to))
+            }
+            Step::Restart { instance, .. } => {
+                format!("restarting {}", self.catalog.name_of(*instance))
+            }
             Step::StopHost(host) | Step::AwaitHostStopped(host) => format!("stopping {host}"),
             Step::StopCluster => "stopping the instances".to_owned(),
             Step::StartCluster => "checking the data directories".to_owned(),
@@ -299,19 +348,21 @@ impl Coordinator {
         changes: Vec<Change>,
         out: &mut Vec<Action>,
     ) {
-        let batch = self.batches.insert(order, changes, None, String::new());
-        self.operations.batch = Some((batch, operation));
-        self.advance_batch(batch, out);
+        let id = self.batches.insert(order, changes, None, String::new());
+        self.operations.batch = Some(PendingBatch { id, operation });
+        self.advance_batch(id, out);
     }
 
     /// Lets the operations go on, if this batch was theirs.
-    pub(super) fn operation_batch_decided(&mut self, batch: u64, failure: Option<&String>) {
+    pub(super) fn operation_batch_decided(&mut self, id: u64, failure: Option<&Denial>) {
         let operations = &mut self.operations;
-        let Some((_, id)) = operations.batch.take_if(|(own, _)| *own == batch) else { return };
-        if let Some(text) = failure.cloned() {
-            if let Some(attempt) = id.and_then(|id| operations.attempts.get_mut(&id)) {
+        let Some(batch) = operations.batch.take_if(|batch| batch.id == id) else { return };
+
+        // The step is evaluated again after a pause, and shows the refusal meanwhile.
+        if let Some(denial) = failure {
+            if let Some(attempt) = batch.operation.and_then(|id| operations.attempts.get_mut(&id)) {
                 attempt.propose_at = self.now.plus(RETRY_PAUSE);
-                attempt.waits = vec![Wait { text, ..Wait::default() }];
+                attempt.waits = vec![Wait { text: denial.text.clone(), ..Wait::default() }];
             }
             return;
         }
@@ -320,15 +371,17 @@ impl Coordinator {
 
         // ORDER: the coordinator exits only after the outcome is recorded, or it would take the
         // stop up again when it is next started.
-        let has_stopped = |operation: &Operation| {
-            Some(operation.id) == id
-                && operation.kind == OperationKind::Stop
-                && operation.outcome.is_some()
-        };
-        if self.catalog.read(|state| state.operations.iter().any(has_stopped)) {
+        if batch.operation.is_some_and(|id| self.is_finished_stop(id)) {
             self.is_stopping_cluster = true;
             self.agents.invalidate_specs();
         }
+    }
+
+    fn is_finished_stop(&self, id: OperationId) -> bool {
+        self.catalog.read(|state| {
+            let mut stops = state.operations.iter().filter(|row| row.kind == OperationKind::Stop);
+            stops.any(|row| row.id == id && row.outcome.is_some())
+        })
     }
 
     pub(super) fn operation_state(&self, operation: &Operation) -> OperationState {
@@ -348,5 +401,13 @@ impl Coordinator {
             warnings: operation.warnings.clone(),
             outcome: operation.outcome,
         }
+    }
+}
+
+const fn batch_order(step: &Step) -> BatchOrder {
+    match step {
+        // These steps change a row and a configuration, and the second change relies on the first.
+        Step::AddReplicas(_) | Step::AddShards(_) | Step::Remove(_) => BatchOrder::Sequential,
+        _ => BatchOrder::Concurrent,
     }
 }

@@ -1,14 +1,14 @@
 //! The steps of an expansion that create its shards, and remove them if it is cancelled.
 //!
-//! A forced recovery takes the layout from the backups of the surviving agents (S11). If none of
-//! them listed a shard that already has rows, the plan would not warn of their loss, and their
-//! buckets would have no owner, because the old owner's log has released them. So the new instances
-//! are recorded first, and their shards only once the hosts of the other shards have stored that.
-//! Every forced recovery needs some of those hosts.
+//! New shards are created in two stages, because of forced recovery (S11). That takes the layout of
+//! the cluster from the backups of the surviving agents. If no backup listed a shard that already
+//! had rows, its plan would not warn of their loss, and their buckets would be left without an
+//! owner. So the new instances are recorded first, and their shards only when the hosts of all
+//! other shards have stored that layout. Every forced recovery needs some of those hosts.
 
 use std::collections::BTreeSet;
 
-use outrigger_replica::internals::Rule;
+use outrigger_replica::internals::{Denial, Rule};
 
 use super::StepContext;
 use crate::admin::{ClusterSpec, Outcome, Wait};
@@ -22,7 +22,7 @@ impl Coordinator {
         &mut self,
         spec: &ClusterSpec,
         context: &mut StepContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let state = context.state;
         let mut changes = self.shard_additions(state, spec)?;
         if changes.is_empty() || !self.catalog.rules().enforces(Rule::S11LayoutFirst) {
@@ -36,8 +36,9 @@ impl Coordinator {
             return Ok(());
         }
 
-        // ORDER: the layout is durable on these hosts before a new shard can commit. The instances
-        // wait here too, because they look like an outage for as long as they have no shard.
+        // ORDER: the layout is durable on these hosts before a new shard can commit. Even the new
+        // instances wait for a missing host, because they look like an outage until their shard
+        // exists.
         for host in hosts_of_other_shards(state, spec) {
             if !self.agents.has_stored_layout(host, state) {
                 let text = format!("the agent of {host} has not stored the new layout yet");
@@ -49,6 +50,7 @@ impl Coordinator {
             return Ok(());
         }
 
+        // The first stage records everything but the shards.
         if spec.rows.keys().any(|dbid| !state.instances.contains_key(dbid)) {
             changes.retain(|change| !matches!(change, Change::CreateShard { .. }));
             context.wait("the new instances are not recorded yet");
@@ -57,6 +59,7 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Removes the shards of a cancelled expansion, once they have handed their rows back.
     pub(super) fn remove_shards(&self, context: &mut StepContext<'_>) {
         let state = context.state;
         if state.move_progress().is_some() {

@@ -1,5 +1,8 @@
-//! The check before a cluster starts: every shard needs a replica with every commit and an intact
-//! data directory.
+//! The check before a cluster starts.
+//!
+//! A cluster never serves only a part of its data. So each agent is first asked to check its data
+//! directories, and nothing starts unless every shard has an in-sync replica whose directory is
+//! intact.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +15,28 @@ use crate::coordinator::agents::Agents;
 use crate::coordinator::event::Action;
 use crate::coordinator::replica_changes::reissue;
 
-/// The agents that were asked to check their data directories, with their answers.
+/// The agents that were asked to check their data directories.
 #[derive(Debug, Default)]
-pub(in crate::coordinator) struct StartCheck(BTreeMap<String, Option<BTreeMap<Dbid, String>>>);
+pub(in crate::coordinator) struct StartCheck {
+    /// The answer of each host; `None` until it arrives.
+    answers: BTreeMap<String, Option<UnusableDirs>>,
+}
+
+/// The instances whose data directory is unusable, with the reason.
+type UnusableDirs = BTreeMap<Dbid, String>;
 
 impl StartCheck {
-    pub(in crate::coordinator) fn answered(
-        &mut self,
-        host: &str,
-        unusable: BTreeMap<Dbid, String>,
-    ) {
-        self.0.insert(host.to_owned(), Some(unusable));
+    pub(in crate::coordinator) fn answered(&mut self, host: &str, unusable: UnusableDirs) {
+        self.answers.insert(host.to_owned(), Some(unusable));
     }
 
     /// Forgets the answer of an agent whose connection has changed, so that it is asked again.
     pub(in crate::coordinator) fn forget(&mut self, host: &str) {
-        self.0.remove(host);
+        self.answers.remove(host);
     }
 
-    /// Returns the changes that start the instances, or why the cluster cannot start, or not yet.
+    /// Asks the agents that have not been asked. Returns the changes that start the instances, or
+    /// why the cluster cannot start. The reason is [`DenialReason::NotReady`] if waiting may help.
     pub(super) fn advance(
         &mut self,
         state: &CatalogState,
@@ -45,7 +51,7 @@ impl StartCheck {
                 continue;
             }
 
-            let answer = self.0.entry(host.clone()).or_insert_with(|| {
+            let answer = self.answers.entry(host.clone()).or_insert_with(|| {
                 let request = AgentRequest::CheckDataDirs;
                 out.push(Action::AskAgent { host: host.clone(), request });
                 None
@@ -67,15 +73,19 @@ impl StartCheck {
             return Err(denial);
         }
 
-        let mut changes = Vec::new();
-        for (dbid, row) in state.instances.iter().filter(|(_, row)| is_started(state, row)) {
-            // An instance that was never completed keeps its order, so that it is created again.
-            let wanted =
-                if row.desired_state.should_run() { row.desired_state } else { DesiredState::Up };
-            changes.push(reissue(*dbid, row, wanted));
-        }
-        Ok(changes)
+        Ok(start_orders(state))
     }
+}
+
+fn start_orders(state: &CatalogState) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for (dbid, row) in state.instances.iter().filter(|(_, row)| is_started(state, row)) {
+        // An instance that was never completed keeps its order, so that it is created again.
+        let wanted =
+            if row.desired_state.should_run() { row.desired_state } else { DesiredState::Up };
+        changes.push(reissue(*dbid, row, wanted));
+    }
+    changes
 }
 
 /// Returns whether a cluster start includes this instance: it should run, or it has every commit.

@@ -1,5 +1,11 @@
-//! Submission and cancellation of operations, and what a new one means for those that run.
+//! Submission and cancellation of operations.
+//!
+//! A new operation is planned, compared with those that are running, and stored in the catalog. It
+//! may be refused because of a running one, join it if it is the same, or supersede it.
 
+use outrigger_replica::internals::Denial;
+
+use super::PendingBatch;
 use super::planning::Plan;
 use crate::admin::{Answer, OperationId, Outcome, Task};
 use crate::archive::ArchiveSettings;
@@ -47,21 +53,22 @@ impl Coordinator {
 
         match answer {
             Ok(answer) => {
-                let batch = self.batches.insert(order, changes, Some(requester), answer);
-                self.operations.batch = Some((batch, None));
-                self.advance_batch(batch, out);
+                let id = self.batches.insert(order, changes, Some(requester), answer);
+                self.operations.batch = Some(PendingBatch { id, operation: None });
+                self.advance_batch(id, out);
             }
-            Err(text) => self.deny(requester, text, out),
+            Err(denial) => self.deny(requester, denial, out),
         }
     }
 
+    /// Plans a task, and adds the change that stores its operation.
     fn submit(
         &mut self,
         state: &CatalogState,
         task: Task,
         administrator: String,
         changes: &mut Vec<Change>,
-    ) -> Result<Answer, String> {
+    ) -> Result<Answer, Denial> {
         let Plan { kind, title, mut steps } = self.plan(state, task)?;
         if steps.is_empty() {
             return Ok(Answer::Done { text: "nothing has to be done".to_owned() });
@@ -91,24 +98,20 @@ impl Coordinator {
             outcome: None,
         };
 
-        let mut rows = Vec::new();
-        for old in state.running_operations() {
-            let is_exclusive =
-                matches!(kind, OperationKind::Maintenance | OperationKind::Expansion);
-            let only_waits = matches!(old.steps.front(), Some(Step::AwaitHostStopped(_)));
-            if is_exclusive && old.kind == kind && !only_waits {
-                // A command that is typed again follows the operation of the first one.
-                if old.title == new.title && !matches!(new.steps.front(), Some(Step::AddShards(_)))
-                {
-                    return Ok(Answer::Submitted(old.id));
-                }
-
-                return Err(format!(
-                    "operation {} ({}) is still running; see `outrigger operations`",
-                    old.id, old.title
-                ));
+        if let Some(old) = state.running_operations().find(|old| excludes(old, &new)) {
+            // A command that is typed again follows the operation of the first one.
+            if is_repetition(old, &new) {
+                return Ok(Answer::Submitted(old.id));
             }
 
+            let Operation { id, title, .. } = old;
+            let text =
+                format!("operation {id} ({title}) is still running; see `outrigger operations`");
+            return Err(text.into());
+        }
+
+        let mut rows = Vec::new();
+        for old in state.running_operations() {
             if let Some(outcome) = outcome_if_superseded(old, &new) {
                 rows.push(old.clone().finished(outcome));
             }
@@ -116,9 +119,12 @@ impl Coordinator {
 
         let running = state.running_operations().count().saturating_sub(rows.len());
         if kind == OperationKind::Replicas && running >= MAX_RUNNING {
-            return Err(format!("{running} operations are running; see `outrigger operations`"));
+            let text = format!("{running} operations are running; see `outrigger operations`");
+            return Err(text.into());
         }
 
+        // A start calls off a stop that has not reached this coordinator yet, and asks the agents
+        // anew.
         if kind == OperationKind::Start {
             self.is_stopping_cluster = false;
             self.operations.start_check = None;
@@ -136,22 +142,11 @@ impl Coordinator {
         state: &CatalogState,
         id: OperationId,
         changes: &mut Vec<Change>,
-    ) -> Result<Answer, String> {
+    ) -> Result<Answer, Denial> {
         let found = state.running_operations().find(|operation| operation.id == id);
         let operation = found.ok_or_else(|| format!("operation {id} is not running"))?;
         if operation.kind == OperationKind::Expansion {
-            if ArchiveSettings::of(state).map_err(|error| error.to_string())?.follow.is_some() {
-                return Err("the expansion of a second site cannot be cancelled, because its new \
-                            contents follow those of its source"
-                    .to_owned());
-            }
-
-            state.check_cancellable(id).map_err(|error| {
-                format!(
-                    "{error}; if a new content has lost all its replicas, see `outrigger standby \
-                     activate --lost HOST,... --dry-run`"
-                )
-            })?;
+            check_expansion_is_cancellable(state, id)?;
             changes.push(Change::CancelExpansion(id));
             return Ok(Answer::Submitted(id));
         }
@@ -177,13 +172,43 @@ impl Coordinator {
     }
 }
 
+fn check_expansion_is_cancellable(state: &CatalogState, id: OperationId) -> Result<(), Denial> {
+    let archive = ArchiveSettings::of(state).map_err(|error| error.to_string())?;
+    if archive.follow.is_some() {
+        let text = "the expansion of a second site cannot be cancelled, because its new contents \
+                    follow those of its source";
+        return Err(text.into());
+    }
+
+    state.check_cancellable(id).map_err(|error| {
+        Denial::from(format!(
+            "{error}; if a new content has lost all its replicas, see `outrigger standby activate \
+             --lost HOST,... --dry-run`"
+        ))
+    })
+}
+
 fn readdress(
     state: &CatalogState,
     hosts: &[Host],
     changes: &mut Vec<Change>,
-) -> Result<Answer, String> {
+) -> Result<Answer, Denial> {
     changes.extend(address_changes::changes(state, hosts).map_err(|error| error.to_string())?);
     Ok(Answer::Done { text: "the new addresses are recorded".to_owned() })
+}
+
+/// Returns whether a running operation rules out a new one. Only one maintenance and one expansion
+/// run at a time, but one that only waits for a host to stop disturbs nothing any more.
+fn excludes(old: &Operation, new: &Operation) -> bool {
+    let is_exclusive = matches!(new.kind, OperationKind::Maintenance | OperationKind::Expansion);
+    let only_waits = matches!(old.steps.front(), Some(Step::AwaitHostStopped(_)));
+    is_exclusive && old.kind == new.kind && !only_waits
+}
+
+/// Returns whether two operations are the same. All expansions share one title, so one that adds
+/// shards never counts as a repetition.
+fn is_repetition(old: &Operation, new: &Operation) -> bool {
+    old.title == new.title && !matches!(new.steps.front(), Some(Step::AddShards(_)))
 }
 
 /// Returns how a running operation ends because of a new one, if it does.

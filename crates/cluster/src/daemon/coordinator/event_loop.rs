@@ -621,7 +621,9 @@ impl EventLoop {
             }
             Action::ConnectAgents { agents } => self.agents.set_agents(agents),
             Action::AskAgent { host, request } => self.agents.send(&host, request),
-            Action::PartitionMapDecided { id, result } => self.map_requests.decided(id, result),
+            Action::PartitionMapDecided { id, result } => {
+                self.map_requests.decided(id, result.map_err(|denial| denial.text))
+            }
             Action::Ping { address, ping } => {
                 let addresses = self.catalog.read(|state| {
                     let row = state.shards.get(&ping.shard)?;
