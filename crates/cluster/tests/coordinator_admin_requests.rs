@@ -42,7 +42,7 @@ fn a_shard_whose_primary_is_connected_is_not_failed_over() {
     world.connect(A);
     world.connect(B);
     let text = world.denied(&PROMOTE);
-    assert!(text.contains("is alive and in touch"), "{text}");
+    assert!(text.contains("is alive and answers the coordinator"), "{text}");
     world.step(Input::Closed(LinkId(0xA)));
     assert!(matches!(world.ask(&PROMOTE), Answer::Promoted { .. }));
 }
@@ -54,7 +54,7 @@ fn a_silent_primary_counts_as_disconnected() {
     world.connect(B);
     world.pass(Duration::from_millis(2_900));
     world.say(LinkId(0xB), Message::Keepalive);
-    assert!(world.denied(&PROMOTE).contains("in touch"));
+    assert!(world.denied(&PROMOTE).contains("is alive and answers the coordinator"));
 
     world.pass(Duration::from_millis(200));
     assert!(matches!(world.ask(&PROMOTE), Answer::Promoted { .. }));
@@ -96,7 +96,7 @@ fn an_accepted_loss_uses_the_current_lsn_of_the_replica() {
 fn a_disconnected_replica_is_not_promoted() {
     let mut world = World::with_pair();
     let text = world.denied(&PROMOTE);
-    assert!(text.contains("in sync and not in touch: start it"), "{text}");
+    assert!(text.contains("in sync, but not connected: start it"), "{text}");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn a_new_coordinator_waits_for_the_primary_before_a_failover() {
     world.apply();
     world.connect(B);
     let text = world.denied(&PROMOTE);
-    assert!(text.contains("ask again"), "{text}");
+    assert!(text.contains("try again after that"), "{text}");
     assert_eq!(world.config(), pair());
 }
 

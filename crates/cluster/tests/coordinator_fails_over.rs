@@ -411,7 +411,7 @@ fn a_loss_is_not_accepted_while_a_replica_that_has_everything_is_up() {
     let mut fleet = pair();
     for loss in [LossPolicy::Accepted, LossPolicy::AcceptedAndFenced] {
         let text = fleet.denied(&Request::Promote { shard: SHARD, loss });
-        assert!(text.contains("no data need be lost"), "{text}");
+        assert!(text.contains("no data has to be lost"), "{text}");
     }
 }
 
@@ -532,7 +532,7 @@ fn a_reachable_primary_is_asked_to_step_down_before_a_loss_is_accepted() {
         assert_eq!(fleet.history(message), usize::from(steps_down));
 
         if let Answer::Denied(Denial { text, .. }) = answer {
-            assert!(text.contains("has not answered"));
+            assert!(text.contains("has not confirmed that it stepped down"));
             assert!(text.contains("--old-primary-is-fenced"));
         }
     }
@@ -553,7 +553,7 @@ fn a_late_step_down_accepts_no_loss() {
     fleet.steps_down = false;
 
     let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::Accepted });
-    assert!(text.contains("has not answered"), "{text}");
+    assert!(text.contains("has not confirmed that it stepped down"), "{text}");
     fleet.step_down(instance_of(0, Primary));
     fleet.run(Duration::from_secs(5));
     assert_eq!(fleet.primary(0), instance_of(0, Primary));

@@ -198,7 +198,7 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
         asked.ends_with(&[DesiredState::Up, REPAIR_FIRST, FULL, FULL, FULL, DesiredState::Down]),
         "{asked:?}"
     );
-    assert_eq!(fleet.history("could not be rebuilt 3 times"), 1);
+    assert_eq!(fleet.history("could not be rebuilt in 3 attempts"), 1);
     assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
 
     let starts = fleet.fake(0, Mirror).starts;

@@ -138,7 +138,7 @@ fn a_start_waits_while_instances_are_still_stopping() {
 
     fleet.fake(1, Primary).process = ProcessState::Running { pid: 7 };
     fleet.status("sdw2");
-    assert!(waiting_start(&mut fleet).contains("is still going down"));
+    assert!(waiting_start(&mut fleet).contains("is still shutting down"));
 
     fleet.fake(1, Primary).process = ProcessState::Stopped;
     fleet.status("sdw2");
@@ -421,7 +421,7 @@ fn a_rebalance_skips_a_pair_that_stays_incomplete_and_continues() {
     fleet.run(Duration::from_secs(25));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
     assert_eq!(fleet.primary(1), instance_of(1, Primary));
-    assert_eq!(fleet.history("0 could not switch over: not both replicas are up"), 1);
+    assert_eq!(fleet.history("0 could not switch over: the primary or its mirror is not up"), 1);
 }
 
 #[test]

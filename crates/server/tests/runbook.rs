@@ -474,7 +474,7 @@ fn a_double_fault_is_repaired_or_data_loss_is_accepted() {
     // The mirror of shard 1 misses some writes; then its primary is lost with its disk.
     cluster.kill(7);
     cluster.wait_dropped(7);
-    cluster.expect_refusal("promote --content 1 --accept-data-loss -a", "need be lost");
+    cluster.expect_refusal("promote --content 1 --accept-data-loss -a", "has to be lost");
     cluster.kill(3);
     cluster.wait_for_state("-e", "serves no requests");
 

@@ -126,7 +126,7 @@ impl Coordinator {
         // LIMIT: a catalog that is too large for a backup is stored at no agent. An event reports
         // this.
         let encoded = backup.encode().inspect_err(|error| {
-            let text = format!("the agents store no catalog backup: {error}");
+            let text = format!("cannot send a backup of the catalog to the agents: {error}");
             out.push(Action::Event(Event::Refused { text }));
         });
         self.agents.connect(addresses, out);

@@ -242,7 +242,9 @@ impl Agents {
         let agent = self.hosts.get(host)?;
         let followed = agent.followed_epoch;
         if followed > epoch {
-            return Some(format!("it follows epoch {followed}, and this coordinator has {epoch}"));
+            return Some(format!(
+                "it follows a coordinator of epoch {followed}, but this one has epoch {epoch}"
+            ));
         }
 
         if agent.is_refusing { agent.last_refusal.clone() } else { None }

@@ -110,7 +110,7 @@ impl Coordinator {
     pub(super) fn append_failed(&mut self, ticket: Ticket, text: &str, out: &mut Vec<Action>) {
         match self.records.take(ticket) {
             Some(PendingRecord::Promote { requester, .. }) => {
-                let text = format!("the catalog accepts no changes at the moment: {text}");
+                let text = format!("the catalog cannot accept changes at the moment: {text}");
                 self.deny(requester, text, out);
             }
             // The requester repeats a compare-and-swap itself.

@@ -143,7 +143,8 @@ impl ChangeBatches {
             // The change is appended again when one of those in flight is decided.
             batch.queued.push_front(change);
         } else {
-            batch.failure = Some("the catalog accepts no changes at the moment; try again".into());
+            batch.failure =
+                Some("the catalog cannot accept changes at the moment; try again".into());
         }
     }
 
@@ -159,7 +160,7 @@ impl ChangeBatches {
         batch.in_flight = batch.in_flight.saturating_sub(1);
 
         if !batch.is_confirmed && batch.requester.is_some_and(|requester| !waits(requester)) {
-            batch.failure = Some("the command has ended".into());
+            batch.failure = Some("the command stopped waiting for an answer".into());
         }
         batch.is_confirmed = true;
 

@@ -78,7 +78,7 @@ impl Coordinator {
         }
 
         if self.batches.is_creating() {
-            return Err("the cluster is being created already; try again later".into());
+            return Err("the cluster is already being created; try again later".into());
         }
         Ok(())
     }
@@ -220,7 +220,7 @@ fn conflict_between(one: &Instance, other: &Instance) -> Option<String> {
     } else if same_host && (other.data_dir == one.data_dir || other.addresses == one.addresses) {
         Some("have the same data directory or address".to_owned())
     } else if same_shard && are_primaries {
-        Some(format!("are both primary of content {shard}"))
+        Some(format!("are both primaries of content {shard}"))
     } else {
         None
     }

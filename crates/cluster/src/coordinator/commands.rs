@@ -144,7 +144,10 @@ impl Coordinator {
                 self.deny(requester, text, out);
             }
             Request::ReadSource(_) => self.deny(requester, "this cluster follows no archive", out),
-            Request::Introduce { .. } => self.deny(requester, "no names are recorded", out),
+            Request::Introduce { .. } => {
+                let text = "this coordinator does not record the names of administrators";
+                self.deny(requester, text, out);
+            }
             Request::HeartbeatKey { .. } => self.deny(requester, "heartbeat keys require TLS", out),
         }
     }

@@ -118,9 +118,9 @@ impl Coordinator {
         let primary_floor = self.primary_floor(shard, instance, &config).unwrap_or_default();
         if report.has_commits_missing_from(primary_floor) {
             let text = format!(
-                "has commits up to {}, but its primary went on from {} or earlier, as after a \
-                 restore from a disk snapshot: this replica holds acknowledged rows that are not \
-                 served",
+                "has commits up to {}, but its primary went on from {} or earlier, perhaps \
+                 because it was restored from a disk snapshot: this replica holds acknowledged \
+                 rows that are not served",
                 report.commit, primary_floor.lsn
             );
             self.add_consistency_warning(shard, instance, kind, &text, out);
@@ -221,8 +221,9 @@ impl Coordinator {
                 let members = replicas.iter().filter(|replica| replica.is_member);
                 for replica in members.filter(|member| member.below_floor) {
                     let text = format!(
-                        "went back in time, as after a restore from a disk snapshot: its log ends \
-                         at {}, before commits that it has acknowledged; it does not serve",
+                        "went back in time, perhaps because it was restored from a disk snapshot: \
+                         its log ends at {}, before commits that it has acknowledged; it does not \
+                         serve",
                         replica.durable.unwrap_or_default()
                     );
                     self.add_consistency_warning(shard, replica.instance, kind, &text, out);

@@ -144,8 +144,8 @@ impl Detection {
             }
             DetectorAction::IdentityMismatch { instance, answer } => {
                 let text = format!(
-                    "instance {} of cluster {} answers where {instance} should: two processes have \
-                     the same identity or address; stop one of them",
+                    "instance {} of cluster {} answers at the address of instance {instance}: two \
+                     processes have the same identity or address; stop one of them",
                     answer.instance, answer.cluster
                 );
                 out.push(Action::Event(Event::Alarm { kind: AlarmKind::DuplicateIdentity, text }));

@@ -46,7 +46,7 @@ impl Coordinator {
     ) {
         let change = Change::SetPartitionMap { expected, map };
         if !self.append(change, PendingRecord::PartitionMap { id }, out) {
-            let result = Err("the catalog accepts no changes at the moment".into());
+            let result = Err("the catalog cannot accept changes at the moment".into());
             out.push(Action::PartitionMapDecided { id, result });
         }
     }
@@ -95,7 +95,11 @@ pub(super) fn check_ready(state: &CatalogState) -> Result<(), Denial> {
 
     if !lagging.is_empty() {
         let lagging = lagging.join(", ");
-        return Err(format!("not in sync: {lagging}; use `outrigger recover` first").into());
+        let text = format!(
+            "the cluster cannot be expanded while contents are not in sync: {lagging}; run \
+             `outrigger recover` first"
+        );
+        return Err(text.into());
     }
     Ok(())
 }

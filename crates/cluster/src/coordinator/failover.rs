@@ -215,8 +215,8 @@ impl Coordinator {
             "`outrigger recover`"
         };
         let text = format!(
-            "dbid {dbid} connected {attempts} times and never caught up, as when large packets are \
-             lost (MTU); it stays excluded until {until}"
+            "dbid {dbid} connected {attempts} times and never caught up, which can happen when \
+             the network drops large packets (check the MTU); it stays excluded until {until}"
         );
         let reports = self.reports.take_unrecorded(shard);
         let swap = Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };

@@ -70,7 +70,7 @@ impl Coordinator {
         for member in config.members() {
             if self.may_serve(shard, member, register.durable_floor(member)) {
                 let text = format!(
-                    "{} is in sync and up, so no data need be lost; promote without accepting a \
+                    "{} is in sync and up, so no data has to be lost; promote without accepting a \
                      loss, or wait",
                     self.catalog.name_of(member)
                 );
@@ -269,8 +269,8 @@ impl Coordinator {
 
     fn not_stepped_down(&self, primary: InstanceId) -> Denial {
         Denial::from(format!(
-            "the old primary {} has not answered that it stepped down, so its further commits \
-             would be lost too; stop it, and use --old-primary-is-fenced",
+            "the old primary {} has not confirmed that it stepped down, so it may still commit \
+             writes that would be lost too; stop it, and use --old-primary-is-fenced",
             self.catalog.name_of(primary)
         ))
     }
@@ -294,7 +294,7 @@ fn describe_loss(
     let until = match stepped_down_at {
         Some(at) => format!("up to LSN {at}, where the old primary stepped down"),
         None => format!(
-            "up to LSN {reported}, the highest reported one; commits after that are not known"
+            "up to LSN {reported}, the highest that was reported; any later commits are unknown"
         ),
     };
 
@@ -302,8 +302,8 @@ fn describe_loss(
     // truncated.
     if epoch < recorded.number {
         return format!(
-            "the replica has the log of epoch {epoch} up to LSN {end}; lost are the commits after \
-             the start of the next epoch, or after that LSN, {until}"
+            "the replica has the log of epoch {epoch} up to LSN {end}; all commits after that \
+             LSN, or after the start of the next epoch, are lost, {until}"
         );
     }
 

@@ -105,7 +105,7 @@ impl Coordinator {
             format!("the agent of host {host} is not connected; start it first")
         } else if change == VoteChange::Take && !placement.can_spare(host) {
             format!(
-                "without the vote of host {host} no majority would be left; see `outrigger votes`"
+                "without the vote of host {host}, no majority would be left; see `outrigger votes`"
             )
         } else {
             return Ok(());

@@ -70,8 +70,8 @@ impl Coordinator {
     fn check_primary_is_gone(&self, shard: ShardId, primary: InstanceId) -> Result<(), Denial> {
         if self.detection.is_up(primary) || self.is_reachable(shard, primary) {
             let text = format!(
-                "the primary of content {shard}, {}, is alive and in touch with the coordinator; \
-                 stop it first",
+                "the primary of content {shard}, {}, is alive and answers the coordinator; stop \
+                 it first",
                 self.catalog.name_of(primary)
             );
             return Err(text.into());
@@ -81,7 +81,7 @@ impl Coordinator {
         if served < self.options.silence {
             let text = format!(
                 "the coordinator has served for only {} ms, and a running primary may take {} ms \
-                 to connect; ask again then",
+                 to connect; try again after that",
                 served.as_millis(),
                 self.options.silence.as_millis()
             );
@@ -97,9 +97,9 @@ impl Coordinator {
             let condition = if !mirror.is_member {
                 "not in sync and may lack commits"
             } else if self.is_reachable(shard, mirror.instance) {
-                "in sync and in touch"
+                "in sync and connected"
             } else {
-                "in sync and not in touch: start it"
+                "in sync, but not connected: start it"
             };
             reasons.push(format!("{} is {condition}", self.catalog.name_of(mirror.instance)));
         }

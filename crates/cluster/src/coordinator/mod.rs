@@ -477,7 +477,7 @@ impl Coordinator {
                 self.catalog.reject();
                 let text = format!(
                     "the catalog belongs to cluster {found}, but this is a coordinator of \
-                     {cluster}; give each its own directory"
+                     {cluster}; give each cluster its own data directory"
                 );
                 out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
                 return;

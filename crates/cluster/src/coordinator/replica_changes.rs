@@ -69,9 +69,9 @@ impl Coordinator {
         let limit = self.options.replicas.saturating_add(1);
         if config.replicas.len() >= limit {
             let text = format!(
-                "content {} would have more than {limit} replicas, one of them on its way out; \
-                 finish that move with `outrigger recover`, or give up a failed one with \
-                 `outrigger recover -p HOST`",
+                "content {} would have more than {limit} replicas, because one of them is still \
+                 being moved; finish that move with `outrigger recover`, or give up a failed one \
+                 with `outrigger recover -p HOST`",
                 row.shard
             );
             return Err(text.into());
@@ -235,7 +235,7 @@ fn check_new_replica(
     }
 
     if state.instances.values().any(|other| other.shard == shard && other.host == row.host) {
-        return Err(format!("content {shard} has a replica on host {} already", row.host).into());
+        return Err(format!("content {shard} already has a replica on host {}", row.host).into());
     }
     Ok(())
 }

@@ -324,8 +324,8 @@ impl Coordinator {
             Some(NextStep::Retry(wanted)) => changes.push(reissue(dbid, row, wanted)),
             Some(NextStep::Exclude) => {
                 let text = format!(
-                    "contentid {} dbid {dbid} could not be rebuilt {MAX_FULL_REBUILDS} times; it \
-                     stays excluded until `outrigger recover`",
+                    "contentid {} dbid {dbid} could not be rebuilt in {MAX_FULL_REBUILDS} \
+                     attempts; it stays excluded until `outrigger recover`",
                     row.shard
                 );
                 self.add_history(Some(dbid), text, out);

@@ -112,7 +112,7 @@ impl Coordinator {
                 let request = AgentRequest::CreateVoter { body };
                 out.push(Action::AskAgent { host: host.to_owned(), request });
             }
-            Err(error) => tracing::warn!(%host, %error, "a voter for the host cannot be created"),
+            Err(error) => tracing::warn!(%host, %error, "cannot create a voter for the host"),
         }
     }
 

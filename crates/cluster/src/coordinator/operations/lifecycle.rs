@@ -48,7 +48,7 @@ impl Coordinator {
         // A process that is still stopping would report a failure, and the cluster would shut down
         // again.
         if self.agents.has_data_process(state) {
-            context.wait("the cluster is still going down");
+            context.wait("the cluster is still shutting down");
             return Ok(());
         }
 
@@ -82,7 +82,7 @@ impl Coordinator {
         match &state.run_state {
             ClusterRunState::Running => {}
             ClusterRunState::ShutDown { reason } => {
-                return Err(format!("it shut down: {reason}").into());
+                return Err(format!("the cluster has shut down: {reason}").into());
             }
             _ => return Err("the cluster was stopped again".into()),
         }

@@ -86,7 +86,7 @@ impl Coordinator {
             // The coordinator never asks: see `take_over_if_planned`.
             "the standby has not been activated, which needs a majority of the agents"
         } else if !self.detection.is_up(mirror.instance) || !self.detection.is_up(config.primary) {
-            "not both replicas are up"
+            "the primary or its mirror is not up"
         } else {
             let reason = self.detection.why_unready(mirror.instance, config.epoch)?;
             return Some(self.cannot_serve_text(mirror, reason));
@@ -294,13 +294,13 @@ impl Coordinator {
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.host == host) {
             let name = row.label(*dbid);
             if row.desired_state.should_run() {
-                return Err(format!("{name} was started again meanwhile").into());
+                return Err(format!("{name} has been started again in the meantime").into());
             }
 
             let is_last_copy = self.is_member(state, row) && self.other_copies(state, row) == 0;
             if is_last_copy || self.is_primary(row) {
                 context.changes.push(self.order(*dbid, row, DesiredState::Up));
-                let text = format!("{name} keeps running, because its content needs it by now");
+                let text = format!("{name} keeps running, because its content now depends on it");
                 return Err(text.into());
             }
 
@@ -370,7 +370,10 @@ impl Coordinator {
                  first"
             ),
             copies if copies < config.required_copies() => {
-                format!("writes to content {shard} would wait; lower `min_in_sync` first")
+                format!(
+                    "writes to content {shard} would block without host {host}; lower \
+                     `min_in_sync` first"
+                )
             }
             _ => return Ok(()),
         };

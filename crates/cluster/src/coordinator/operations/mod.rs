@@ -327,7 +327,7 @@ impl Coordinator {
             Step::AddShards(_) => "creating contents".to_owned(),
             Step::RemoveShards => "removing the new contents".to_owned(),
             Step::AwaitRows => "moving rows".to_owned(),
-            Step::AwaitVotes => "placing the votes".to_owned(),
+            Step::AwaitVotes => "assigning the votes to hosts".to_owned(),
             Step::Switchover { to, .. } => {
                 format!("switching over to {}", self.catalog.name_of(*to))
             }

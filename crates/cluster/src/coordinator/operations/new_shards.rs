@@ -63,7 +63,7 @@ impl Coordinator {
     pub(super) fn remove_shards(&self, context: &mut StepContext<'_>) {
         let state = context.state;
         if state.move_progress().is_some() {
-            return context.wait("the buckets have not returned to their contents yet");
+            return context.wait("the rows have not moved back to their original contents yet");
         }
 
         let unused = state.unused_shards();

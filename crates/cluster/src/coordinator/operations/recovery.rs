@@ -31,15 +31,17 @@ use crate::coordinator::{CATALOG, Coordinator};
 enum RecoveryError {
     #[error("it was removed")]
     Removed,
-    #[error("data loss was accepted since, so its content is left alone")]
+    #[error(
+        "data loss was accepted for its content after this operation began, so its files are kept"
+    )]
     LossAccepted,
     #[error("it was stopped, or could not be rebuilt; see `outrigger state -e`")]
     Stopped,
-    #[error("its primary is unsound and has refused the rebuild, so its files are kept")]
+    #[error("its primary has a faulty store and has refused the rebuild, so its files are kept")]
     RebuildRefused,
     #[error("its primary has failed during the rebuild; see `outrigger state -e`")]
     SourceFailed,
-    #[error("its primary has failed or is unsound too, so its files are kept")]
+    #[error("its primary has failed or has a faulty store too, so its files are kept")]
     NoSoundSource,
     #[error("it has failed again; see `outrigger state -e`")]
     FailedAgain,

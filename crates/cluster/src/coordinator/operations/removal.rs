@@ -84,8 +84,8 @@ impl Coordinator {
             // S13: the replacement was empty, so it was allowed to copy a corrupt primary.
             if self.has_unsound_peer(row) {
                 return context.fail(format!(
-                    "dbid {dbid} is not removed: the store that replaces it is unsound, so it may \
-                     have the only good copy of some rows"
+                    "dbid {dbid} is not removed: another replica of its content has a faulty \
+                     store, so this one may have the only good copy of some rows"
                 ));
             }
             context.changes.push(self.order(dbid, row, DesiredState::Removed));
@@ -110,7 +110,7 @@ impl Coordinator {
     ) -> Result<(), Denial> {
         let is_needed = row.shard != CATALOG && self.other_copies(state, row) < 2;
         if is_needed && self.is_member(state, row) && self.is_alive(row) {
-            let text = format!("dbid {dbid} is the only mirror of its content in sync by now");
+            let text = format!("dbid {dbid} is now the only mirror of its content that is in sync");
             return Err(text.into());
         }
         Ok(())

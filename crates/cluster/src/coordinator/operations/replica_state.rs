@@ -147,7 +147,7 @@ impl Coordinator {
             wait.is_blocked = *cause != ExitCause::SourceUnavailable;
             text.clone()
         } else if let Some(exit) = status.and_then(|status| status.last_exit.as_ref()) {
-            format!("it does not serve yet; the process before: {exit}")
+            format!("it does not serve yet; its previous process: {exit}")
         } else {
             "it does not serve yet".to_owned()
         };

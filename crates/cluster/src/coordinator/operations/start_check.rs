@@ -137,8 +137,8 @@ fn unavailable_shards(state: &CatalogState, unusable: &BTreeMap<Dbid, Denial>) -
 
     let text = format!(
         "there are not enough valid instances to start the cluster: {}; bring back one replica of \
-         each content, then start again. If none is left, cancel the expansion that has added it, \
-         or see `outrigger standby activate --lost [HOST,...] --dry-run`",
+         each content, then start again. If a content has no replica left, cancel the expansion \
+         that added the content, or see `outrigger standby activate --lost [HOST,...] --dry-run`",
         lines.join(", ")
     );
     Some(Denial { reason, text })

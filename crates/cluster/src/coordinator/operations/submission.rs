@@ -119,7 +119,9 @@ impl Coordinator {
 
         let running = state.running_operations().count().saturating_sub(rows.len());
         if kind == OperationKind::Replicas && running >= MAX_RUNNING {
-            let text = format!("{running} operations are running; see `outrigger operations`");
+            let text = format!(
+                "{running} operations are running, which is the limit; see `outrigger operations`"
+            );
             return Err(text.into());
         }
 
@@ -159,7 +161,7 @@ impl Coordinator {
             }
         }
 
-        let mut text = format!("operation {id} is cancelled; the steps that it has taken remain");
+        let mut text = format!("operation {id} is cancelled; its completed steps are not undone");
         if !changes.is_empty() {
             text.push_str(", but its incomplete replicas are removed");
         }
