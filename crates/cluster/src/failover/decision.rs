@@ -1,4 +1,5 @@
-//! The possible decisions about a shard.
+//! The decisions that [`decide_failover`](super::decide_failover) can reach about a shard. The
+//! coordinator carries them out.
 
 use outrigger_wal::{InstanceId, Lsn};
 
@@ -24,8 +25,8 @@ pub enum Decision {
         /// All replicas of the shard.
         replicas: Vec<ReplicaFault>,
     },
-    /// Wait for a replica that has every commit. It recovers its log, was not heard yet, or has
-    /// been silent for a short time only.
+    /// Wait for a replica that has every commit. It is recovering its log, has not been heard yet,
+    /// or has been silent only briefly.
     WaitFor { replica: InstanceId },
     /// Shut down the whole cluster in order. It has no mirrors, and the only replica of this shard
     /// failed. The cluster never serves only a part of the data.
@@ -46,7 +47,7 @@ pub enum Decision {
     },
 }
 
-/// A replica of a shard that no replica can serve.
+/// What is known about one replica in a double fault, for the message to administrators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaFault {
     pub instance: InstanceId,

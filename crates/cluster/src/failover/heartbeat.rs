@@ -1,9 +1,13 @@
-//! Heartbeats: one datagram each way, [`HeartbeatRequest`] and [`Heartbeat`], apart from all other
-//! connections.
+//! Heartbeats: the coordinator sends a [`HeartbeatRequest`] in one UDP datagram, and the instance
+//! answers with a [`Heartbeat`] in another. They avoid TCP, where one lost packet stalls a stream
+//! for longer than the interval between heartbeats.
 //!
 //! Both datagrams have the same fixed length, so a forged request cannot amplify traffic. A
 //! heartbeat reports the progress of an instance, not only that it is alive; values that the
 //! instance does not know are marked as unknown. Neither datagram carries a command.
+//!
+//! A datagram is a header (magic, version, kind, flags), the fields in little-endian order, zero
+//! padding, and a CRC-32. `docs/design/replication.md` has the layout.
 //!
 //! Decoding accepts any bytes and allocates nothing, and it distinguishes corrupt datagrams from
 //! foreign ones. [`super::detect`] evaluates heartbeats.
@@ -29,16 +33,20 @@ pub(crate) const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
 /// that is the one which a process reports.
 pub const HEARTBEAT_VERSION: u16 = 1;
 
+// The kinds of datagram.
 const REQUEST: u8 = 1;
 const RESPONSE: u8 = 2;
-// What a heartbeat says about the replica whose progress follows.
+
+// The condition byte of a heartbeat says whether a replica's progress follows, and whether that
+// replica is lost.
 const NO_PROGRESS: u8 = 0;
 const INTACT: u8 = 1;
 const LOST: u8 = 2;
-/// A flag in the same byte.
+/// A flag in the condition byte.
 const PROBE_FAILED: u8 = 0x40;
+
 const CRC_BYTES: usize = 4;
-/// Encodes an unknown value.
+/// Stands for `None` in a field of 64 bits.
 const UNKNOWN: u64 = u64::MAX;
 
 /// Request of a coordinator.
@@ -155,7 +163,8 @@ pub struct Heartbeat {
     pub readiness: Readiness,
 }
 
-/// What fits into a heartbeat of a [`StoreFault`]. The instance's health endpoint has the error.
+/// The part of a [`StoreFault`] that fits into a heartbeat. The instance's health endpoint has the
+/// error itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoreFaultSummary {
     pub call: StoreCall,
@@ -200,6 +209,7 @@ pub enum HeartbeatError {
 }
 
 impl HeartbeatRequest {
+    /// Returns the datagram.
     #[must_use]
     pub fn encode(&self) -> [u8; DATAGRAM_BYTES] {
         encode_datagram(REQUEST, |out| {
@@ -257,6 +267,7 @@ impl InstancePhase {
 }
 
 impl Heartbeat {
+    /// Returns the datagram.
     #[must_use]
     pub fn encode(&self) -> [u8; DATAGRAM_BYTES] {
         encode_datagram(RESPONSE, |out| {
@@ -266,40 +277,33 @@ impl Heartbeat {
             out.put_u64_le(self.counter);
             out.put_u64_le(self.incarnation);
             out.put_u8(self.phase.code());
-            let condition = match self.progress {
-                None => NO_PROGRESS,
-                Some(ReplicaProgress { is_lost: false, .. }) => INTACT,
-                Some(ReplicaProgress { is_lost: true, .. }) => LOST,
-            };
-            out.put_u8(if self.has_probe_failed { condition | PROBE_FAILED } else { condition });
+            out.put_u8(self.condition_byte());
+            put_progress(out, self.progress.unwrap_or_default());
 
-            let progress = self.progress.unwrap_or_default();
-            out.put_u64_le(progress.epoch.number);
-            out.put_u128_le(progress.epoch.nonce);
-            out.put_u64_le(progress.version.0);
-            out.put_u64_le(progress.durable.0);
-            out.put_u64_le(progress.commit.0);
-            out.put_u64_le(progress.applied.0);
             put_optional(out, self.oldest_write_micros);
             put_optional(out, self.stream_age_micros);
             put_optional(out, self.probe_age_micros);
             put_optional(out, self.recovering_at.map(|lsn| lsn.0));
-
-            let flapping =
-                self.flapping.unwrap_or(FlappingReplica { replica: InstanceId(0), attempts: 0 });
-            out.put_u128_le(flapping.replica.0);
-            out.put_u32_le(flapping.attempts);
-            out.put_u32_le(self.replication_age_millis.map_or(0, |age| age.saturating_add(1)));
+            put_flapping(out, self.flapping);
+            put_optional_u32(out, self.replication_age_millis);
             out.put_u64_le(self.liveness_counter);
+            put_optional_u32(out, self.free_mib);
 
-            // 0 means unknown.
-            out.put_u32_le(self.free_mib.map_or(0, |free| free.saturating_add(1)));
             out.put_u64_le(self.usage.commits);
             out.put_u64_le(self.usage.commit_micros);
             out.put_u64_le(self.usage.disk_bytes.map_or(0, NonZeroU64::get));
             put_store_fault(out, self.store_fault);
             put_readiness(out, self.readiness);
         })
+    }
+
+    const fn condition_byte(&self) -> u8 {
+        let condition = match self.progress {
+            None => NO_PROGRESS,
+            Some(ReplicaProgress { is_lost: false, .. }) => INTACT,
+            Some(ReplicaProgress { is_lost: true, .. }) => LOST,
+        };
+        if self.has_probe_failed { condition | PROBE_FAILED } else { condition }
     }
 
     /// Decodes a heartbeat.
@@ -316,30 +320,9 @@ impl Heartbeat {
         let unknown = HeartbeatError::Malformed { what: "its phase is unknown here" };
         let phase = InstancePhase::from_code(reader.u8()?).ok_or(unknown)?;
 
-        let flags = reader.u8()?;
-        let condition = flags & !PROBE_FAILED;
-        if condition > LOST {
-            return Err(HeartbeatError::Malformed {
-                what: "its replica's condition is unknown here",
-            });
-        }
+        let condition = reader.u8()?;
 
-        let has_progress = condition != NO_PROGRESS;
-        let progress = ReplicaProgress {
-            epoch: reader.epoch()?,
-            version: ConfigVersion(reader.u64()?),
-            durable: reader.lsn()?,
-            commit: reader.lsn()?,
-            applied: reader.lsn()?,
-            is_lost: condition == LOST,
-        };
-
-        if !has_progress && progress != ReplicaProgress::default() {
-            return Err(HeartbeatError::Malformed {
-                what: "it has progress values although it says that it has none",
-            });
-        }
-
+        // The fields are read in the order in which they are written here.
         let heartbeat = Self {
             cluster,
             shard,
@@ -347,16 +330,16 @@ impl Heartbeat {
             counter,
             incarnation,
             phase,
-            progress: has_progress.then_some(progress),
+            progress: take_progress(&mut reader, condition & !PROBE_FAILED)?,
             oldest_write_micros: take_optional(&mut reader)?,
             stream_age_micros: take_optional(&mut reader)?,
             probe_age_micros: take_optional(&mut reader)?,
-            has_probe_failed: flags & PROBE_FAILED != 0,
+            has_probe_failed: condition & PROBE_FAILED != 0,
             recovering_at: take_optional(&mut reader)?.map(Lsn),
             flapping: take_flapping(&mut reader)?,
-            replication_age_millis: reader.u32()?.checked_sub(1),
+            replication_age_millis: take_optional_u32(&mut reader)?,
             liveness_counter: reader.u64()?,
-            free_mib: reader.u32()?.checked_sub(1),
+            free_mib: take_optional_u32(&mut reader)?,
             usage: Usage {
                 commits: reader.u64()?,
                 commit_micros: reader.u64()?,
@@ -376,6 +359,43 @@ impl From<CodecError> for HeartbeatError {
             CodecError::Malformed { what } => Self::Malformed { what },
             _ => Self::Malformed { what: "a field cannot be read" },
         }
+    }
+}
+
+fn put_progress(out: &mut BytesMut, progress: ReplicaProgress) {
+    out.put_u64_le(progress.epoch.number);
+    out.put_u128_le(progress.epoch.nonce);
+    out.put_u64_le(progress.version.0);
+    out.put_u64_le(progress.durable.0);
+    out.put_u64_le(progress.commit.0);
+    out.put_u64_le(progress.applied.0);
+}
+
+/// Reads the progress of a replica in this `condition`. Its fields are present even if there is no
+/// progress, and must then be zero.
+fn take_progress(
+    reader: &mut FieldReader<'_>,
+    condition: u8,
+) -> Result<Option<ReplicaProgress>, HeartbeatError> {
+    if condition > LOST {
+        return Err(HeartbeatError::Malformed { what: "its replica's condition is unknown here" });
+    }
+
+    let progress = ReplicaProgress {
+        epoch: reader.epoch()?,
+        version: ConfigVersion(reader.u64()?),
+        durable: reader.lsn()?,
+        commit: reader.lsn()?,
+        applied: reader.lsn()?,
+        is_lost: condition == LOST,
+    };
+
+    match condition {
+        NO_PROGRESS if progress == ReplicaProgress::default() => Ok(None),
+        NO_PROGRESS => Err(HeartbeatError::Malformed {
+            what: "it has progress values although it says that it has none",
+        }),
+        _ => Ok(Some(progress)),
     }
 }
 
@@ -493,6 +513,11 @@ fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, Heartbe
     Ok(reader)
 }
 
+fn put_flapping(out: &mut BytesMut, flapping: Option<FlappingReplica>) {
+    out.put_u128_le(flapping.map_or(0, |flapping| flapping.replica.0));
+    out.put_u32_le(flapping.map_or(0, |flapping| flapping.attempts));
+}
+
 fn take_flapping(reader: &mut FieldReader<'_>) -> Result<Option<FlappingReplica>, HeartbeatError> {
     let malformed = HeartbeatError::Malformed { what: "a flapping replica has no failed attempts" };
     let replica = reader.instance()?;
@@ -519,4 +544,13 @@ fn put_optional(out: &mut BytesMut, value: Option<u64>) {
 fn take_optional(reader: &mut FieldReader<'_>) -> Result<Option<u64>, HeartbeatError> {
     let value = reader.u64()?;
     Ok((value != UNKNOWN).then_some(value))
+}
+
+/// Writes the value plus one, so that zero stands for `None`.
+fn put_optional_u32(out: &mut BytesMut, value: Option<u32>) {
+    out.put_u32_le(value.map_or(0, |value| value.saturating_add(1)));
+}
+
+fn take_optional_u32(reader: &mut FieldReader<'_>) -> Result<Option<u32>, HeartbeatError> {
+    Ok(reader.u32()?.checked_sub(1))
 }

@@ -2,7 +2,7 @@
 //!
 //! A role is no evidence of that: a recorded primary may be unable to begin its epoch, and an
 //! in-sync mirror may be unable to take over. The status of a cluster, its switchovers and the
-//! replacement of a primary that is held up therefore rely on a [`Readiness`].
+//! replacement of a primary that is stuck with its store therefore rely on a [`Readiness`].
 
 use std::fmt::{self, Display, Formatter};
 
@@ -38,39 +38,52 @@ pub enum WaitReason {
     Apply,
 }
 
+impl WaitReason {
+    /// Returns the first thing that a replica with this status waits for.
+    fn of(status: &Status) -> Option<Self> {
+        if let Some(blocker) = status.serving_blocker {
+            return Some(Self::ServingBlocker(blocker));
+        }
+        if status.is_read_only {
+            return Some(Self::Repair);
+        }
+        if status.paused.is_some() {
+            return Some(Self::Shortage);
+        }
+
+        // A reopened store has yet to return to where the old one was.
+        if store_position(status) < status.applied.min(status.commit) {
+            return Some(Self::ServingBlocker(ServingBlocker::Replay));
+        }
+
+        // ORDER: the store comes before the commit, because commits go on while the store hangs.
+        if status.unapplied_bytes.is_some_and(|bytes| bytes > 0) {
+            return Some(Self::Apply);
+        }
+
+        // If all that is durable here is committed, the mirror is not what the next commit lacks.
+        let has_uncommitted_writes = status.serving_epoch.is_some() && status.commit < status.end;
+        if has_uncommitted_writes && status.commit == status.durable {
+            return Some(Self::Disk);
+        }
+
+        let lacks_mirror = matches!(status.fitness, Fitness::Blocked(_));
+        (has_uncommitted_writes || lacks_mirror).then_some(Self::Mirror)
+    }
+}
+
 impl Readiness {
-    /// That of a primary which would take a write.
+    /// The readiness of a primary that would accept a write.
     pub const SERVING: Self = Self { is_serving: true, waits_for: None };
 
     /// Returns the readiness of a replica with this status.
     #[must_use]
     pub fn of(status: &Status) -> Self {
-        let is_serving = status.serving_epoch.is_some();
-        let has_uncommitted_writes = is_serving && status.commit < status.end;
-
-        // ORDER: the store comes before the commit, because commits go on while the store hangs.
-        let waits_for = if let Some(serving_blocker) = status.serving_blocker {
-            Some(WaitReason::ServingBlocker(serving_blocker))
-        } else if status.is_read_only {
-            Some(WaitReason::Repair)
-        } else if status.paused.is_some() {
-            Some(WaitReason::Shortage)
-        } else if store_position(status) < status.applied.min(status.commit) {
-            // A reopened store has yet to return to where the old one was.
-            Some(WaitReason::ServingBlocker(ServingBlocker::Replay))
-        } else if status.unapplied_bytes.is_some_and(|bytes| bytes > 0) {
-            Some(WaitReason::Apply)
-        } else if has_uncommitted_writes && status.commit == status.durable {
-            Some(WaitReason::Disk)
-        } else if has_uncommitted_writes || matches!(status.fitness, Fitness::Blocked(_)) {
-            Some(WaitReason::Mirror)
-        } else {
-            None
-        };
-        Self { is_serving, waits_for }
+        Self { is_serving: status.serving_epoch.is_some(), waits_for: WaitReason::of(status) }
     }
 
-    /// Returns whether the instance cannot serve until its store or its log is ready.
+    /// Returns whether the instance is *held up*: it cannot serve until its store or its log is
+    /// ready.
     #[must_use]
     pub const fn is_held_up(&self) -> bool {
         matches!(self.waits_for, Some(WaitReason::ServingBlocker(_)))
@@ -87,7 +100,7 @@ impl Readiness {
     /// as this stays the same, so a replica that is slow but advances never waits for long.
     pub(crate) fn waits_at(&self, commit: Lsn, applied: Lsn) -> Option<Lsn> {
         Some(match self.waits_for? {
-            // Replication goes on meanwhile, which is no progress towards the end of these.
+            // Replication goes on during these waits, but does not bring their end any closer.
             WaitReason::ServingBlocker(_) | WaitReason::Repair => Lsn::ZERO,
             WaitReason::Shortage | WaitReason::Disk | WaitReason::Mirror => commit,
             WaitReason::Apply => applied,

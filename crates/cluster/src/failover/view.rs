@@ -1,4 +1,5 @@
-//! The state of a shard from which [`decide`](super::decide_failover) derives its decision.
+//! The state of a shard from which [`decide_failover`](super::decide_failover) derives its
+//! decision: its recorded configuration, and what is known about each replica.
 
 use std::time::Duration;
 
@@ -60,6 +61,7 @@ pub struct ReplicaView {
     /// How long the recorded primary has answered datagrams without a connection to the coordinator
     /// or to a healthy mirror. Zero for every other replica.
     pub isolated_for: Duration,
+    /// The call of its store that fails, if any.
     pub store_fault: Option<StoreFaultSummary>,
     /// The committed log that its store has yet to apply.
     pub unapplied_bytes: u64,
@@ -107,18 +109,18 @@ impl ReplicaView {
     /// [`Self::isolated_for`].
     #[must_use]
     pub fn of_shard(detector: &Detector, config: &ShardConfig) -> Vec<Self> {
-        let view = |instance| {
-            let observation = detector.observation(instance)?;
-            Some(Self::from_observation(instance, &observation))
-        };
-        config.replicas.iter().filter_map(|replica| view(replica.instance)).collect()
+        let instances = config.replicas.iter().map(|replica| replica.instance);
+        instances
+            .filter_map(|id| Some(Self::from_observation(id, &detector.observation(id)?)))
+            .collect()
     }
 
     /// Creates a view from what the detector knows. Fields that heartbeats do not tell get the
     /// values of a healthy replica.
     #[must_use]
     pub fn from_observation(instance: InstanceId, observation: &Observation) -> Self {
-        let progress = observation.last_heartbeat.and_then(|heartbeat| heartbeat.progress);
+        let heartbeat = observation.last_heartbeat;
+        let progress = heartbeat.and_then(|heartbeat| heartbeat.progress);
         Self {
             instance,
             health: observation.health,
@@ -132,10 +134,10 @@ impl ReplicaView {
             may_be_rebuilding: false,
             idle_for: Duration::ZERO,
             isolated_for: Duration::ZERO,
-            store_fault: observation.last_heartbeat.and_then(|heartbeat| heartbeat.store_fault),
-            unapplied_bytes: progress.map_or(0, |it| it.commit.since(it.applied)),
+            store_fault: heartbeat.and_then(|heartbeat| heartbeat.store_fault),
+            unapplied_bytes: progress.map_or(0, |progress| progress.commit.since(progress.applied)),
             applied: progress.map_or(Lsn::ZERO, |progress| progress.applied),
-            readiness: observation.last_heartbeat.map(|it| it.readiness).unwrap_or_default(),
+            readiness: heartbeat.map(|heartbeat| heartbeat.readiness).unwrap_or_default(),
             waited_for: observation.waited_for,
         }
     }

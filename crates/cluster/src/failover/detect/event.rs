@@ -1,5 +1,4 @@
-//! Input and actions of the failure detector. The simulator and the server's drivers carry them
-//! out.
+//! What the coordinator tells the failure detector, and what it learns from it.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! The health of an instance, as the coordinator sees it.
+//!
+//! Only [`Health::Dead`] leads to a failover. [`super::monitor`] derives the health.
 
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ pub enum Health {
     /// A heartbeat is overdue, one connection attempt was refused, the connection was lost, or the
     /// instance was never heard. This has no consequences yet.
     Suspect {
-        /// The time of its last answer, or else the time since when it is watched.
+        /// When it last answered, or else when the detector began to watch it.
         since: Micros,
     },
     /// It answers heartbeats, and recovers its log.
@@ -25,7 +27,7 @@ pub enum Health {
     /// It failed, or cannot be reached.
     Dead {
         reason: FailureReason,
-        /// Since when, as far as it is known.
+        /// When the failure began, as far as that is known.
         since: Micros,
     },
 }

@@ -1,9 +1,18 @@
 //! Failure detection: derives the [`Health`] of each instance from heartbeats, connections and
 //! agents.
 //!
-//! A step function: it receives events, returns actions, and has no clock, socket, thread or random
-//! source. Each instance has a monitor of its own, so a slow instance delays no other. A step
-//! visits only the monitors that its event or the time concerns.
+//! The [`Detector`] is a step function: it receives events, returns actions, and has no clock,
+//! socket, thread or random source. It asks each instance for a heartbeat at every interval, and at
+//! once when a connection to that instance changes. An instance counts as dead when its agent
+//! reports its exit, its port refuses connections, it stays silent, or its heartbeats show that it
+//! cannot work ([`FailureReason`]).
+//!
+//! Each instance has a [`monitor`] of its own, so a slow instance delays no other. A step visits
+//! only the monitors that its event or the time concerns.
+//!
+//! Monitors measure time on the *awake* clock ([`Detector::awake`]), which stands still while the
+//! coordinator is suspended. Times that the detector reports are converted back to the caller's
+//! clock.
 //!
 //! # Guarantees
 //! - Time raises suspicion, but proves nothing. [`crate::failover`] decides what follows, and
@@ -42,9 +51,9 @@ pub struct Detector {
     cluster: ClusterId,
     options: DetectOptions,
     monitors: BTreeMap<InstanceId, InstanceMonitor>,
-    /// When each monitor has to ask or to judge again, in the time of [`Detector::awake`].
+    /// When each monitor next has to send a request or be evaluated, on the awake clock.
     timers: Timers<InstanceId>,
-    /// The monitors that have changed since they last judged.
+    /// The monitors that have changed since they were last evaluated.
     changed: BTreeSet<InstanceId>,
     now: Micros,
     /// When the last step asked to be woken.
@@ -52,7 +61,7 @@ pub struct Detector {
     /// How long the coordinator itself was suspended.
     suspended: Duration,
     /// The number of the last heartbeat request to any instance.
-    counter: u64,
+    last_request: u64,
     counters: DetectorCounters,
 }
 
@@ -69,7 +78,7 @@ impl Detector {
             now,
             next_due: None,
             suspended: Duration::ZERO,
-            counter: 0,
+            last_request: 0,
             counters: DetectorCounters { late: 0, mismatches: 0, restarts: 0, own_stalls: 0 },
         }
     }
@@ -94,6 +103,8 @@ impl Detector {
                 self.with_monitor(instance, |monitor, _| monitor.record_connected());
                 self.ping(instance, out);
             }
+            // A lost connection proves nothing, but the request that follows is answered or refused
+            // within a round trip.
             DetectorInput::Disconnected { instance } => {
                 self.with_monitor(instance, InstanceMonitor::record_disconnected);
                 self.ping(instance, out);
@@ -122,14 +133,15 @@ impl Detector {
         let monitor = self.monitors.get(&instance)?;
         let heard = monitor.last_heard.map(|heard| heard.plus(self.suspended));
         let stream_age = monitor.last_heartbeat.and_then(|heartbeat| heartbeat.stream_age_micros);
+        let primary_last_heard =
+            heard.zip(stream_age).map(|(heard, age)| earlier_by(heard, Duration::from_micros(age)));
+
         Some(Observation {
             shard: monitor.shard,
             health: monitor.health.shifted(self.suspended),
             health_since: monitor.health_since.plus(self.suspended),
             last_heard: heard,
-            primary_last_heard: heard
-                .zip(stream_age)
-                .map(|(heard, age)| earlier_by(heard, Duration::from_micros(age))),
+            primary_last_heard,
             last_heartbeat: monitor.last_heartbeat,
             waited_for: monitor.waited_for(),
             recovered_to: monitor.recovered_to(),
@@ -143,8 +155,7 @@ impl Detector {
     /// idle in this sense whenever nothing is written.
     #[must_use]
     pub fn idle_for(&self, instance: InstanceId, from: Micros) -> Duration {
-        let idle = self.monitors.get(&instance).and_then(InstanceMonitor::idle_span);
-        idle.map_or(Duration::ZERO, |(since, until)| until.since(since.max(from)))
+        self.monitors.get(&instance).map_or(Duration::ZERO, |monitor| monitor.idle_for(from))
     }
 
     /// Returns whether an instance has answered a request that was sent after `time`, which is a
@@ -163,7 +174,7 @@ impl Detector {
         &self.options
     }
 
-    /// Replaces the options. The next step judges all instances by them.
+    /// Replaces the options. The next step evaluates all instances with them.
     pub fn set_options(&mut self, options: DetectOptions) {
         if self.options != options {
             self.options = options;
@@ -177,17 +188,20 @@ impl Detector {
         earlier_by(self.now, self.suspended)
     }
 
-    /// A detector that wakes up late was suspended or busy, and could not hear any answer. With a
-    /// larger tolerance, two late rounds would add up to the silence that makes an instance
-    /// suspect, and no mirror would stay up long enough to be promoted.
+    /// Stops the awake clock for as long as this step comes late. The coordinator was then suspended
+    /// or busy, and could not hear any answer.
     fn detect_own_stall(&mut self) {
         let delay = self.next_due.map_or(Duration::ZERO, |due| self.now.since(due));
+
+        // With a larger tolerance, two late rounds would add up to the silence that makes an
+        // instance suspect, and no mirror would stay up long enough to be promoted.
         if delay > self.options.interval() / 5 {
             self.suspended = self.suspended.saturating_add(delay);
             self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);
         }
 
-        // Instances on the same machine were paused too, without seeming silent.
+        // Instances on the same machine may have been paused too, without seeming silent. Their
+        // writes then look overdue through no fault of the disk.
         if delay >= self.options.disk_timeout() / 2 {
             let now = self.awake();
             for monitor in self.monitors.values_mut() {
@@ -200,7 +214,7 @@ impl Detector {
         let now = self.awake();
         let known = self.monitors.get(&instance).map(|monitor| monitor.shard);
         if known != Some(shard) {
-            self.monitors.insert(instance, InstanceMonitor::new(shard, self.counter, now));
+            self.monitors.insert(instance, InstanceMonitor::new(shard, self.last_request, now));
         }
     }
 
@@ -223,8 +237,12 @@ impl Detector {
     ) {
         let now = self.awake();
         let Some(monitor) = self.monitors.get_mut(&from) else { return };
-        let sender = (heartbeat.cluster, heartbeat.shard, heartbeat.instance);
-        let outcome = if sender == (self.cluster, monitor.shard, from) {
+
+        // The address may have been reused by an instance of another shard or cluster.
+        let is_expected_sender = heartbeat.cluster == self.cluster
+            && heartbeat.shard == monitor.shard
+            && heartbeat.instance == from;
+        let outcome = if is_expected_sender {
             monitor.record_heartbeat(heartbeat, now, &self.options)
         } else {
             HeartbeatOutcome::Mismatch
@@ -251,7 +269,8 @@ impl Detector {
     fn record_refusal(&mut self, instance: InstanceId, out: &mut Vec<DetectorAction>) {
         let now = self.awake();
         let Some(monitor) = self.monitors.get_mut(&instance) else { return };
-        if monitor.record_refusal(now, &self.options) {
+        monitor.record_refusal(now);
+        if monitor.should_retry_refusal(&self.options) {
             self.ping(instance, out);
         }
     }
@@ -259,39 +278,50 @@ impl Detector {
     fn ping(&mut self, instance: InstanceId, out: &mut Vec<DetectorAction>) {
         let now = self.awake();
         let Some(monitor) = self.monitors.get_mut(&instance) else { return };
-        self.counter = self.counter.saturating_add(1);
-        monitor.record_ping(self.counter, now, &self.options);
-        out.push(DetectorAction::Ping { instance, shard: monitor.shard, counter: self.counter });
+        self.last_request = self.last_request.saturating_add(1);
+        monitor.record_ping(self.last_request, now, &self.options);
+        out.push(DetectorAction::Ping {
+            instance,
+            shard: monitor.shard,
+            counter: self.last_request,
+        });
     }
 
     /// Sends due heartbeat requests, and reports changes of health.
     fn run_due(&mut self, out: &mut Vec<DetectorAction>) {
         let now = self.awake();
-        let options = self.options;
         let mut due = std::mem::take(&mut self.changed);
         due.extend(self.timers.due(now));
 
         for &instance in &due {
-            if self.monitors.get(&instance).is_some_and(|it| it.next_ping(&options) <= now) {
+            let monitor = self.monitors.get(&instance);
+            if monitor.is_some_and(|monitor| monitor.next_ping(&self.options) <= now) {
                 self.ping(instance, out);
             }
         }
 
         for instance in due {
-            let Some(monitor) = self.monitors.get_mut(&instance) else { continue };
-            let health = monitor.evaluate(now, &options);
-            if !health.is_same_state(&monitor.health) {
-                monitor.health_since = now;
-                let shard = monitor.shard;
-                let reported = health.shifted(self.suspended);
-                out.push(DetectorAction::HealthChanged { instance, shard, health: reported });
-            }
-            monitor.health = health;
-
-            let ping = monitor.next_ping(&options);
-            let change = monitor.next_change(now, &options);
-            self.timers.set(instance, change.map_or(ping, |change| change.min(ping)));
+            self.update_health(instance, out);
         }
+    }
+
+    /// Evaluates one monitor, reports a change of its health, and sets its timer.
+    fn update_health(&mut self, instance: InstanceId, out: &mut Vec<DetectorAction>) {
+        let now = self.awake();
+        let Some(monitor) = self.monitors.get_mut(&instance) else { return };
+
+        let health = monitor.evaluate(now, &self.options);
+        if !health.is_same_state(&monitor.health) {
+            monitor.health_since = now;
+            let shard = monitor.shard;
+            let reported = health.shifted(self.suspended);
+            out.push(DetectorAction::HealthChanged { instance, shard, health: reported });
+        }
+        monitor.health = health;
+
+        let ping = monitor.next_ping(&self.options);
+        let change = monitor.next_change(now, &self.options);
+        self.timers.set(instance, change.map_or(ping, |change| change.min(ping)));
     }
 }
 

@@ -1,4 +1,5 @@
-//! The options of failure detection, under WarehousePG's names where it has one.
+//! The options of failure detection, under WarehousePG's names where it has one. FTS is its fault
+//! tolerance service.
 
 use std::time::Duration;
 
@@ -7,7 +8,9 @@ use outrigger_node::internals::settings::millis;
 
 use crate::config::settings::ClusterSettings;
 
+/// What each instance adds to the interval of a large cluster.
 const INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(150);
+/// The interval grows no further, so that silence is still detected within a second.
 const MAX_GROWN_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Options of failure detection. Fractions of a millisecond are ignored.
@@ -115,6 +118,7 @@ impl DetectOptions {
         whole_millis(self.stuck)
     }
 
+    /// An instance that was never heard gets at least as long as one that fell silent.
     pub(crate) fn first_heartbeat(&self) -> Duration {
         whole_millis(self.first_heartbeat).max(self.timeout())
     }
@@ -130,14 +134,15 @@ fn whole_millis(span: Duration) -> Duration {
 mod tests {
     use super::*;
 
+    fn interval_and_timeout_millis(instances: usize) -> (u128, u128) {
+        let options = DetectOptions::default().for_cluster_of(instances);
+        (options.interval().as_millis(), options.timeout().as_millis())
+    }
+
     #[test]
     fn a_large_cluster_is_asked_less_often_and_its_silence_still_counts_within_a_second() {
-        let millis = |instances| {
-            let options = DetectOptions::default().for_cluster_of(instances);
-            (options.interval().as_millis(), options.timeout().as_millis())
-        };
         assert_eq!(
-            [512, 1000, 2048, 2560].map(millis),
+            [512, 1000, 2048, 2560].map(interval_and_timeout_millis),
             [(100, 500), (150, 600), (300, 900), (300, 900)]
         );
     }
