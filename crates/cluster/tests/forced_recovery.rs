@@ -21,7 +21,7 @@ use outrigger_cluster::internals::{
 use outrigger_net::internals::rpc::{Codec, Encoding};
 use outrigger_net::{ConfigVersion, History, ShardConfig};
 use outrigger_replica::internals::generation::{
-    Fence, FencedLog, ForcedRecoveryError, GenerationState,
+    Fence, FencedLog, ForcedRecoveryError, GenerationState, Unavailable,
 };
 use outrigger_replica::internals::{Rules, first_config};
 use outrigger_replica::{Identity, Register};
@@ -51,7 +51,7 @@ struct Agents {
     checkpoint: Option<CatalogState>,
     /// The checkpoint that the standby writes when the fence stops it.
     late_checkpoint: Option<CatalogState>,
-    archived: Result<BTreeMap<ShardId, ArchivedContent>, String>,
+    archived: Result<BTreeMap<ShardId, ArchivedContent>, Unavailable>,
     /// The configurations in the control files.
     configs: BTreeMap<u16, ShardConfig>,
 }
@@ -163,7 +163,7 @@ impl Agents {
             late: BTreeMap::new(),
             checkpoint: None,
             late_checkpoint: None,
-            archived: Err("no answer".to_owned()),
+            archived: Err(Unavailable::new("no answer")),
             configs: BTreeMap::new(),
         }
     }
@@ -230,8 +230,9 @@ impl Agents {
         }
     }
 
-    fn answer(&mut self, host: &str, request: &AgentRequest) -> Result<AgentResponse, String> {
-        let generation_state = self.generation_states.get_mut(host).ok_or("it is off")?;
+    fn answer(&mut self, host: &str, request: &AgentRequest) -> Result<AgentResponse, Unavailable> {
+        let generation_state =
+            self.generation_states.get_mut(host).ok_or_else(|| Unavailable::new("it is off"))?;
         match request {
             AgentRequest::Inspect => {}
             AgentRequest::CheckNewDirs { dirs } if dirs.iter().any(|dir| dir.path == "/used") => {

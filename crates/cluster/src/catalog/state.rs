@@ -29,6 +29,10 @@ use super::tables::{
 /// Maximum number of shards in a cluster.
 pub(crate) const MAX_SHARDS: usize = u16::MAX as usize;
 
+/// The time of a history row that a forced recovery has written. [`Change::Restore`] replaces it
+/// with the time of its own record.
+pub(crate) const WHEN_RESTORED: u64 = 0;
+
 /// Catalog entry of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardEntry {
@@ -204,6 +208,11 @@ impl CatalogState {
     pub fn row_of(&self, instance: InstanceId) -> Option<(Dbid, &Instance)> {
         let mut rows = self.instances.iter();
         rows.find(|(_, row)| row.instance == instance).map(|(dbid, row)| (*dbid, row))
+    }
+
+    /// Returns the rows of a shard's instances, in the order of their dbids.
+    pub(crate) fn instances_of(&self, shard: ShardId) -> impl Iterator<Item = &Instance> {
+        self.instances.values().filter(move |row| row.shard == shard)
     }
 
     /// Returns the progress of the current expansion, if rows are moving.
@@ -395,7 +404,7 @@ impl CatalogState {
 
         let before = std::mem::replace(self, restored);
         self.cluster = before.cluster.or(self.cluster);
-        for row in self.history.iter_mut().filter(|row| row.at == 0) {
+        for row in self.history.iter_mut().filter(|row| row.at == WHEN_RESTORED) {
             row.at = at;
         }
         self.resume_expansion(at);

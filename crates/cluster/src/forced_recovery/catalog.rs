@@ -1,5 +1,9 @@
-//! The first catalog of a new generation: the old layout, with configurations that the logs have
-//! decided. No configuration of the old generation is read.
+//! The first catalog of a new generation.
+//!
+//! Hosts, instances and settings come from the newest copy of the old catalog. The configuration of
+//! each shard is built from the logs alone: the replica with the best log is the primary and the
+//! only member, and its mirror joins like any replica that has lagged. No configuration of the old
+//! generation is read, because it may be stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,96 +17,20 @@ use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{DurableMark, InstanceId, LogId, ShardId};
 
 use super::inventory::Inventory;
-use super::risk::{ArchiveLead, Survivor};
-use super::{Attempt, ClusterRecoveryError, ForcedRecoveryOptions};
-use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance, truncate_text};
-use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry};
+use super::new_coordinator::CatalogReplica;
+use super::risk::{ArchiveLead, ContentRisk, Survivor};
+use super::{Attempt, ClusterRecoveryError};
+use crate::catalog::state::WHEN_RESTORED;
+use crate::catalog::tables::{ClusterRunState, DesiredState, Host, Instance, truncate_text};
+use crate::catalog::{CatalogState, PartitionMap, ShardEntry};
 use crate::config::settings::{self, ClusterSettings};
 use crate::placement::{CATALOG, Role};
 
-/// The time of a history row that gets that of the record which restores the catalog.
-const WHEN_RESTORED: u64 = 0;
+/// A shard runs a primary and one mirror. It has a third replica only while a mirror is moved.
+pub(super) const MAX_RUNNING_REPLICAS: usize = 2;
 
-/// The instance that becomes the coordinator.
-#[derive(Clone, Debug)]
-pub(super) struct ChosenCoordinator {
-    pub(super) dbid: Dbid,
-    pub(super) row: Instance,
-}
-
-/// Chooses the coordinator of the new generation. `new_instance` is its id if its host has no
-/// replica of the catalog.
-pub(super) fn choose_coordinator(
-    layout: &CatalogBackup,
-    survivors: &BTreeSet<String>,
-    options: &ForcedRecoveryOptions,
-    new_instance: InstanceId,
-) -> Result<ChosenCoordinator, ClusterRecoveryError> {
-    let rows = &layout.rows;
-    let mut old: Vec<_> = rows.instances.iter().filter(|(_, row)| row.shard == CATALOG).collect();
-    old.sort_by_key(|(_, row)| {
-        (row.desired_state == DesiredState::Removed, row.instance != layout.coordinator)
-    });
-
-    let with_catalog = old.iter().map(|(_, row)| &row.host).find(|host| survivors.contains(*host));
-    let host = options.host.as_ref().or(with_catalog).or(survivors.first());
-    let host = host.cloned().unwrap_or_default();
-    let unusable = |reason: &str| ClusterRecoveryError::UnusableHost {
-        host: host.clone(),
-        reason: reason.to_owned(),
-    };
-    let host_row = rows.hosts.get(&host).filter(|_| survivors.contains(&host));
-    let host_row = host_row.ok_or_else(|| unusable("it is no survivor"))?;
-
-    let is_wanted = |row: &Instance| {
-        row.host == host && options.data_dir.as_ref().is_none_or(|dir| *dir == row.data_dir)
-    };
-    if let Some(&(&dbid, row)) = old.iter().find(|(_, row)| is_wanted(row)) {
-        return Ok(ChosenCoordinator { dbid, row: reissued(row, DesiredState::New) });
-    }
-
-    let (_, model) = old.first().ok_or_else(|| unusable("the old coordinator is unknown"))?;
-    let data_dir = options.data_dir.clone().unwrap_or_else(|| dir_on(&host, model));
-
-    let port = model.port();
-    let is_in_the_way = |row: &Instance| {
-        row.shard != CATALOG && row.host == host && (row.port() == port || row.data_dir == data_dir)
-    };
-    if let Some((dbid, _)) = rows.instances.iter().find(|(_, row)| is_in_the_way(row)) {
-        return Err(unusable(&format!("dbid {dbid} has port {port} or directory {data_dir}")));
-    }
-
-    let last_dbid = rows.instances.keys().next_back().map_or(0, |dbid| dbid.0);
-    let row = Instance {
-        instance: new_instance,
-        preferred_role: Role::Primary,
-        addresses: addresses_on(host_row, port),
-        host,
-        data_dir,
-        ..reissued(model, DesiredState::New)
-    };
-    Ok(ChosenCoordinator { dbid: Dbid(last_dbid.saturating_add(1)), row })
-}
-
-pub(super) fn addresses_on(host: &Host, port: u16) -> Vec<String> {
-    host.addresses.iter().map(|name| join_address(name, port)).collect()
-}
-
-/// Returns the directory of an instance with the name of its host replaced.
-pub(super) fn dir_on(host: &str, model: &Instance) -> String {
-    let parts = model.data_dir.split('/');
-    let parts = parts.map(|part| if part == model.host { host } else { part });
-    parts.collect::<Vec<_>>().join("/")
-}
-
-pub(super) fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
-    // The agents drop the orders of the old generation.
-    let may_be_rebuilding = false;
-    let run = row.run.saturating_add(1);
-    Instance { desired_state, run, max_rate_bytes: None, may_be_rebuilding, ..row.clone() }
-}
-
-/// Returns the first catalog of the generation. Its coordinator begins after `coordinator_epoch`.
+/// Turns the rows of the old catalog into the first catalog of the generation. Its coordinator
+/// begins after `coordinator_epoch`.
 pub(super) fn recovered_catalog(
     mut state: CatalogState,
     inventory: &Inventory,
@@ -119,101 +47,175 @@ pub(super) fn recovered_catalog(
     // Rows may have moved to a new shard, although this copy of the map does not know it yet.
     state.has_expanded |= state.partition_map.is_some() && !state.unused_shards().is_empty();
 
-    let survivors = recovery.survivors();
-    let cluster_settings: ClusterSettings = settings::of(&state);
-    let min_in_sync =
-        if cluster_settings.min_in_sync > 1 { MinInSync::Two } else { MinInSync::One };
+    configure_shards(&mut state, inventory, attempt, choices, random)?;
 
-    let mut shards: BTreeMap<ShardId, Vec<&mut Instance>> = BTreeMap::new();
-    for row in state.instances.values_mut().filter(|row| row.shard != CATALOG) {
-        shards.entry(row.shard).or_default().push(row);
-    }
+    // For the same reason, an unfinished expansion can no longer be cancelled.
+    let is_expanding = state.move_progress().is_some() || !state.unused_shards().is_empty();
+    state.has_inherited_expansion = is_expanding && !state.is_undoing_expansion();
 
-    let mut specs = shards.values().flatten().filter_map(|row| inventory.spec(row));
-    let any_size = specs.next().map_or(DEFAULT_SEGMENT_BYTES, |spec| spec.segment_bytes);
-
-    let mut configs = Vec::new();
-    for (shard, mut rows) in shards {
-        let choice = choices.get(&shard);
-        let primary = match choice {
-            Some(choice) => Some(choice.primary),
-            None => first_primary(&rows, survivors),
-        };
-        let primary = primary.ok_or(ClusterRecoveryError::NoPlace { shard })?;
-
-        let is_follower =
-            |row: &Instance| choice.is_some_and(|it| it.followers.contains(&row.instance));
-        rows.sort_by_key(|row| (row.instance != primary, !is_follower(row)));
-        let (log, segment_bytes) = match rows.iter().find_map(|row| inventory.spec(row)) {
-            Some(spec) => (spec.log, spec.segment_bytes),
-            None => (LogId(random.u128(..)), any_size),
-        };
-        let log = state.emptied_shards.get(&shard).copied().unwrap_or(log);
-
-        let mut replicas = Vec::new();
-        for row in rows {
-            let is_unborn = row.desired_state == DesiredState::New
-                && survivors.contains(&row.host)
-                && inventory.is_blank(row, &state.emptied_shards);
-            let wanted = match row.desired_state {
-                _ if is_unborn && replicas.len() < 2 => DesiredState::New,
-                _ if row.instance == primary => DesiredState::Up,
-                DesiredState::Removed => continue,
-                DesiredState::Down => DesiredState::Down,
-                _ if is_follower(row) && replicas.len() < 2 => DesiredState::Up,
-                _ => DesiredState::Down,
-            };
-
-            *row = reissued(row, wanted);
-            replicas.push(replica_of(row, &replicas));
-        }
-
-        let mut config = match choice {
-            Some(choice) => choice.config(replicas, min_in_sync, random.u128(..)),
-            None => ShardConfig { replicas, min_in_sync, ..first_config(primary, Vec::new()) },
-        };
-        if state.has_expanded {
-            // Any survivor may be stale. A shard without a log is yet to begin its first epoch.
-            config.recheck_epoch = config.epoch.number.max(1);
-        }
-
-        configs.push((shard, config.clone()));
-        let register = Register::from_parts(Some(config), BTreeMap::new());
-        state.shards.insert(shard, ShardEntry { log, segment_bytes, register });
-    }
-
-    state.in_sync_sets.clear();
-    for (shard, config) in configs {
-        state.note_in_sync_set(attempt.began_at, shard, &config);
-    }
-    state.has_inherited_expansion = !state.is_undoing_expansion()
-        && (state.move_progress().is_some() || !state.unused_shards().is_empty());
-
-    place_coordinator(&mut state, coordinator, survivors);
+    replace_catalog_replicas(&mut state, coordinator, recovery.survivors());
     raise_map_version(&mut state, coordinator_epoch);
     add_history(&mut state, attempt);
+
     state.cluster = Some(recovery.fence().generation);
     state.run_state = ClusterRunState::Running;
     state.revision = state.revision.saturating_add(1);
     Ok(state)
 }
 
-/// Returns the primary of a shard that was never created.
-fn first_primary(rows: &[&mut Instance], survivors: &BTreeSet<String>) -> Option<InstanceId> {
-    let surviving = rows.iter().filter(|row| survivors.contains(&row.host));
-    let best = surviving.min_by_key(|row| {
-        (row.desired_state != DesiredState::New, row.preferred_role != Role::Primary)
-    });
-    best.map(|row| row.instance)
+/// Gives every shard its first configuration, and each of its replicas an order.
+fn configure_shards(
+    state: &mut CatalogState,
+    inventory: &Inventory,
+    attempt: &Attempt,
+    choices: &BTreeMap<ShardId, Choice>,
+    random: &mut fastrand::Rng,
+) -> Result<(), ClusterRecoveryError> {
+    let settings: ClusterSettings = settings::of(state);
+
+    let mut shards: BTreeMap<ShardId, Vec<&mut Instance>> = BTreeMap::new();
+    for row in state.instances.values_mut().filter(|row| row.shard != CATALOG) {
+        shards.entry(row.shard).or_default().push(row);
+    }
+
+    let any_spec = shards.values().flatten().find_map(|row| inventory.spec(row));
+    let builder = ShardBuilder {
+        inventory,
+        survivors: attempt.recovery.survivors(),
+        emptied_shards: &state.emptied_shards,
+        has_expanded: state.has_expanded,
+        min_in_sync: if settings.min_in_sync > 1 { MinInSync::Two } else { MinInSync::One },
+        usual_segment_bytes: any_spec.map_or(DEFAULT_SEGMENT_BYTES, |spec| spec.segment_bytes),
+    };
+
+    let mut recovered = BTreeMap::new();
+    for (shard, rows) in shards {
+        recovered.insert(shard, builder.build(shard, rows, choices.get(&shard), random)?);
+    }
+
+    state.in_sync_sets.clear();
+    for (shard, RecoveredShard { log, segment_bytes, config }) in recovered {
+        state.note_in_sync_set(attempt.began_at, shard, &config);
+        let register = Register::from_parts(Some(config), BTreeMap::new());
+        state.shards.insert(shard, ShardEntry { log, segment_bytes, register });
+    }
+    Ok(())
+}
+
+/// What the first configurations of all shards are built from.
+struct ShardBuilder<'a> {
+    inventory: &'a Inventory,
+    survivors: &'a BTreeSet<String>,
+    emptied_shards: &'a BTreeMap<ShardId, LogId>,
+    has_expanded: bool,
+    min_in_sync: MinInSync,
+    /// The segment size of a shard for which no survivor has an order.
+    usual_segment_bytes: u64,
+}
+
+/// A shard as the new generation begins it.
+struct RecoveredShard {
+    log: LogId,
+    segment_bytes: u64,
+    config: ShardConfig,
+}
+
+impl ShardBuilder<'_> {
+    /// Builds one shard, and writes the new orders into its `rows`. `choice` is `None` if the shard
+    /// has no log yet.
+    fn build(
+        &self,
+        shard: ShardId,
+        mut rows: Vec<&mut Instance>,
+        choice: Option<&Choice>,
+        random: &mut fastrand::Rng,
+    ) -> Result<RecoveredShard, ClusterRecoveryError> {
+        let primary = match choice {
+            Some(choice) => choice.primary,
+            None => self.first_primary(&rows).ok_or(ClusterRecoveryError::NoPlace { shard })?,
+        };
+        rows.sort_by_key(|row| (row.instance != primary, !is_follower(choice, row)));
+
+        // A backup of the catalog has no shards, but the agents' orders name each log.
+        let spec = rows.iter().find_map(|row| self.inventory.spec(row));
+        let segment_bytes = spec.map_or(self.usual_segment_bytes, |spec| spec.segment_bytes);
+        let known_log = spec.map_or_else(|| LogId(random.u128(..)), |spec| spec.log);
+        let log = self.emptied_shards.get(&shard).copied().unwrap_or(known_log);
+
+        let replicas = self.order_replicas(rows, primary, choice);
+        let min_in_sync = self.min_in_sync;
+        let mut config = match choice {
+            Some(choice) => choice.config(replicas, min_in_sync, random.u128(..)),
+            None => ShardConfig { replicas, min_in_sync, ..first_config(primary, Vec::new()) },
+        };
+
+        // Any survivor may have missed a move of buckets, so the shard takes no write until its
+        // buckets have been checked. A shard without a log is yet to begin epoch 1.
+        if self.has_expanded {
+            config.recheck_epoch = config.epoch.number.max(1);
+        }
+
+        Ok(RecoveredShard { log, segment_bytes, config })
+    }
+
+    /// Chooses the primary of a shard that has no log yet: a replica that is about to be created on
+    /// a survivor, and if possible the preferred primary.
+    fn first_primary(&self, rows: &[&mut Instance]) -> Option<InstanceId> {
+        let surviving = rows.iter().filter(|row| self.survivors.contains(&row.host));
+        let best = surviving.min_by_key(|row| {
+            (row.desired_state != DesiredState::New, row.preferred_role != Role::Primary)
+        });
+        best.map(|row| row.instance)
+    }
+
+    /// Gives each row its order, and returns the replicas of the configuration. The primary must be
+    /// the first of `rows`.
+    fn order_replicas(
+        &self,
+        rows: Vec<&mut Instance>,
+        primary: InstanceId,
+        choice: Option<&Choice>,
+    ) -> Vec<ReplicaInfo> {
+        let mut replicas = Vec::new();
+        for row in rows {
+            let has_room = replicas.len() < MAX_RUNNING_REPLICAS;
+            let desired_state = match row.desired_state {
+                _ if has_room && self.is_yet_to_be_created(row) => DesiredState::New,
+                // The best log wins, even if its replica was stopped or was being removed.
+                _ if row.instance == primary => DesiredState::Up,
+                DesiredState::Removed => continue,
+                DesiredState::Down => DesiredState::Down,
+                _ if has_room && is_follower(choice, row) => DesiredState::Up,
+                // All others wait for `outrigger recover`.
+                _ => DesiredState::Down,
+            };
+
+            *row = with_new_order(row, desired_state);
+            replicas.push(replica_info(row, &replicas));
+        }
+        replicas
+    }
+
+    /// Returns whether a survivor is to create this instance, and has no files of it yet.
+    fn is_yet_to_be_created(&self, row: &Instance) -> bool {
+        row.desired_state == DesiredState::New
+            && self.survivors.contains(&row.host)
+            && self.inventory.is_blank(row, self.emptied_shards)
+    }
+}
+
+/// Returns whether a replica's log was compared with the chosen one, and may follow it.
+fn is_follower(choice: Option<&Choice>, row: &Instance) -> bool {
+    choice.is_some_and(|choice| choice.followers.contains(&row.instance))
 }
 
 /// Returns the entry of a replica that follows the `earlier` ones, of which the first is the primary.
 ///
-/// A shard has three while a mirror is being moved. The third one then replaces the second, once an
-/// administrator recovers it.
-fn replica_of(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
+/// A shard has three replicas while a mirror is being moved. The third one then replaces the second,
+/// once an administrator recovers it.
+fn replica_info(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
     let kind = match earlier {
-        [_, mirror, ..] => ReplicaKind::Replacement { of: mirror.instance },
+        [_primary, mirror, ..] => ReplicaKind::Replacement { of: mirror.instance },
         _ => ReplicaKind::Full,
     };
 
@@ -228,49 +230,68 @@ fn replica_of(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
     }
 }
 
-/// Leaves the catalog with its new coordinator and at most one standby, which starts empty.
-fn place_coordinator(
+/// Leaves the catalog with its new coordinator and at most one standby.
+fn replace_catalog_replicas(
     state: &mut CatalogState,
-    coordinator: &ChosenCoordinator,
+    coordinator: &CatalogReplica,
     survivors: &BTreeSet<String>,
 ) {
-    let standbys = state.instances.iter().filter(|(_, row)| {
-        row.shard == CATALOG
-            && row.host != coordinator.row.host
-            && row.desired_state != DesiredState::Removed
-    });
-    let standby =
-        standbys.min_by_key(|(_, row)| !survivors.contains(&row.host)).map(|(dbid, row)| {
-            let is_alive = survivors.contains(&row.host);
-            let mut row =
-                reissued(row, if is_alive { DesiredState::New } else { DesiredState::Down });
-            if coordinator.row.preferred_role == Role::Primary {
-                row.preferred_role = Role::Mirror;
-            }
-            (*dbid, row)
-        });
+    let standby = choose_standby(state, &coordinator.row, survivors);
 
     state.instances.retain(|_, row| row.shard != CATALOG);
-    state.instances.extend(standby);
+    if let Some(CatalogReplica { dbid, row }) = standby {
+        state.instances.insert(dbid, row);
+    }
     state.instances.insert(coordinator.dbid, coordinator.row.clone());
 }
 
-/// Lets the next version of the map exceed every one that a surviving shard may have seen.
+/// Chooses the standby among the old replicas of the catalog on other hosts. On a survivor it is
+/// created again, with an empty log. On a lost host it stays down until that host is recovered.
+fn choose_standby(
+    state: &CatalogState,
+    coordinator: &Instance,
+    survivors: &BTreeSet<String>,
+) -> Option<CatalogReplica> {
+    let (&dbid, old) = state
+        .instances
+        .iter()
+        .filter(|(_, row)| row.shard == CATALOG && row.desired_state != DesiredState::Removed)
+        .filter(|(_, row)| row.host != coordinator.host)
+        .min_by_key(|(_, row)| !survivors.contains(&row.host))?;
+
+    let has_survived = survivors.contains(&old.host);
+    let desired_state = if has_survived { DesiredState::New } else { DesiredState::Down };
+    let mut row = with_new_order(old, desired_state);
+
+    // Only one of the two can be the preferred coordinator.
+    if coordinator.preferred_role == Role::Primary {
+        row.preferred_role = Role::Mirror;
+    }
+    Some(CatalogReplica { dbid, row })
+}
+
+/// Lets the next version of the partition map exceed every one that a surviving shard may have seen.
 fn raise_map_version(state: &mut CatalogState, coordinator_epoch: u64) {
+    // A cluster that was restored from an archive counts on from the epochs of its source.
     let earlier_epochs = settings::mark(state, settings::RESTORED_EPOCH);
     let next_epoch = coordinator_epoch.saturating_add(earlier_epochs).saturating_add(1);
+
     if let Some(map) = &mut state.partition_map {
         let map = Arc::make_mut(map);
         map.version = map.version.max(PartitionMap::first_version(next_epoch).saturating_sub(1));
     }
 }
 
-fn add_history(state: &mut CatalogState, Attempt { recovery, at_risk, .. }: &Attempt) {
+/// Notes in the history that the generation was started, and what it may have lost.
+fn add_history(state: &mut CatalogState, attempt: &Attempt) {
+    let Attempt { recovery, at_risk, .. } = attempt;
+
     let lost = state.hosts.keys().filter(|host| !recovery.survivors().contains(*host));
     let lost: Vec<_> = lost.map(String::as_str).collect();
-    let without =
-        if lost.is_empty() { String::new() } else { format!(" without {}", lost.join(", ")) };
-    let text = format!("generation {} was started{without}", recovery.fence().generation);
+    let mut text = format!("generation {} was started", recovery.fence().generation);
+    if !lost.is_empty() {
+        text.push_str(&format!(" without {}", lost.join(", ")));
+    }
     state.add_history(WHEN_RESTORED, None, truncate_text(text));
 
     if !at_risk.is_empty() {
@@ -280,14 +301,44 @@ fn add_history(state: &mut CatalogState, Attempt { recovery, at_risk, .. }: &Att
     }
 
     for (shard, risk) in at_risk {
-        let mut text = match risk.survivor {
-            Survivor::None => format!("content {shard} had no replica left, and began empty"),
-            _ if risk.is_stale() => format!("content {shard} went on from a replica out of sync"),
-            _ => continue,
-        };
-        if let ArchiveLead::More { point } = risk.archive {
-            text.push_str(&format!("; the archive has its rows at {point}"));
+        if let Some(text) = describe_known_loss(*shard, risk) {
+            state.add_history(WHEN_RESTORED, None, text);
         }
-        state.add_history(WHEN_RESTORED, None, text);
     }
+}
+
+/// Describes the loss of a content for the history; `None` if a loss is only possible.
+fn describe_known_loss(shard: ShardId, risk: &ContentRisk) -> Option<String> {
+    let mut text = match risk.survivor {
+        Survivor::None => format!("content {shard} had no replica left, and began empty"),
+        _ if risk.is_stale() => format!("content {shard} went on from a replica out of sync"),
+        _ => return None,
+    };
+    if let ArchiveLead::More { point } = risk.archive {
+        text.push_str(&format!("; the archive has its rows at {point}"));
+    }
+    Some(text)
+}
+
+/// Returns a row with its first order of the new generation.
+pub(super) fn with_new_order(row: &Instance, desired_state: DesiredState) -> Instance {
+    Instance {
+        desired_state,
+        run: row.run.saturating_add(1),
+        max_rate_bytes: None,
+        // The agents drop the orders of the old generation, so no rebuild can still be pending.
+        may_be_rebuilding: false,
+        ..row.clone()
+    }
+}
+
+/// Returns the addresses of an instance that listens at this port of `host`.
+pub(super) fn addresses_on(host: &Host, port: u16) -> Vec<String> {
+    host.addresses.iter().map(|address| join_address(address, port)).collect()
+}
+
+/// Returns the directory of `model`, with `host` wherever the path names the model's own host.
+pub(super) fn data_dir_on(host: &str, model: &Instance) -> String {
+    let parts = model.data_dir.split('/').map(|part| if part == model.host { host } else { part });
+    parts.collect::<Vec<_>>().join("/")
 }

@@ -1,4 +1,4 @@
-//! The new beginning of a content that has no replica left.
+//! A content that has no replica left, and begins again with an empty log.
 //!
 //! It gets a new log id. Every block and every handshake is bound to that id, so an old replica can
 //! neither be admitted nor be ranked with the new ones, whatever its epoch.
@@ -8,25 +8,26 @@ use std::collections::BTreeSet;
 use outrigger_wal::{InstanceId, LogId, ShardId};
 
 use super::ClusterRecoveryError;
-use super::catalog::{addresses_on, dir_on, reissued};
+use super::catalog::{MAX_RUNNING_REPLICAS, addresses_on, data_dir_on, with_new_order};
 use super::inventory::Inventory;
 use crate::catalog::CatalogState;
-use crate::catalog::tables::{Dbid, DesiredState, Instance};
+use crate::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use crate::placement::Role;
 
+/// Where a content begins again.
 #[derive(Debug)]
 pub(super) struct EmptyContent {
     shard: ShardId,
     log: LogId,
     /// The replicas that are created, all on survivors.
     pub(super) replicas: Vec<Instance>,
-    /// The replica of a lost host whose place a new instance takes.
+    /// The replica of a lost host that a new instance replaces; `None` if old rows are reused.
     replaced: Option<InstanceId>,
 }
 
 impl EmptyContent {
-    /// Places the content where it was, or else on the survivor with the fewest instances. `planned`
-    /// are the other instances that the forced recovery creates.
+    /// Places the content in its old directories if a survivor has one, and otherwise on the survivor
+    /// with the fewest instances. `planned` are the other instances that the forced recovery creates.
     pub(super) fn place(
         shard: ShardId,
         rows: &CatalogState,
@@ -36,43 +37,37 @@ impl EmptyContent {
         random: &mut fastrand::Rng,
     ) -> Result<Self, ClusterRecoveryError> {
         let log = LogId(random.u128(..));
-        let own = rows.instances.values().filter(|row| row.shard == shard);
-        let mut old: Vec<_> =
-            own.clone().filter(|row| row.desired_state != DesiredState::Removed).collect();
+
+        let mut old: Vec<_> = rows.instances_of(shard).collect();
+        old.retain(|row| row.desired_state != DesiredState::Removed);
         old.sort_by_key(|row| row.preferred_role != Role::Primary);
 
-        let usable =
+        let reusable =
             old.iter().filter(|row| survivors.contains(&row.host) && inventory.is_reusable(row));
-        let replicas: Vec<_> = usable.take(2).copied().cloned().collect();
+        let replicas: Vec<_> = reusable.take(MAX_RUNNING_REPLICAS).copied().cloned().collect();
         if !replicas.is_empty() {
             return Ok(Self { shard, log, replicas, replaced: None });
         }
 
-        let all = rows.instances.values().chain(planned);
-        let free = survivors.iter().filter(|host| own.clone().all(|row| row.host != **host));
-        let host = free.min_by_key(|host| all.clone().filter(|row| row.host == **host).count());
-        let host = host.and_then(|host| rows.hosts.get(host));
         let lost = old.iter().find(|row| !survivors.contains(&row.host));
-        let (host, lost) = host.zip(lost).ok_or(ClusterRecoveryError::NoPlace { shard })?;
-
-        // Hosts may share a machine, so the port is one that none of them uses.
-        let agents = rows.hosts.values().flat_map(|host| &host.agent_addresses);
-        let of_agents = agents.filter_map(|address| address.rsplit(':').next()?.parse().ok());
-        let taken: BTreeSet<u16> = all.map(Instance::port).chain(of_agents).collect();
-        let port = (lost.port()..=u16::MAX).find(|port| !taken.contains(port));
+        let host = least_loaded_host(shard, rows, planned, survivors);
+        let port = lost.and_then(|lost| free_port(lost.port(), rows, planned));
+        let (Some(lost), Some(host), Some(port)) = (lost, host, port) else {
+            return Err(ClusterRecoveryError::NoPlace { shard });
+        };
 
         let row = Instance {
             instance: InstanceId(random.u128(..)),
             host: host.name.clone(),
-            addresses: addresses_on(host, port.ok_or(ClusterRecoveryError::NoPlace { shard })?),
-            data_dir: dir_on(&host.name, lost),
-            ..reissued(lost, DesiredState::New)
+            addresses: addresses_on(host, port),
+            data_dir: data_dir_on(&host.name, lost),
+            ..with_new_order(lost, DesiredState::New)
         };
         Ok(Self { shard, log, replicas: vec![row], replaced: Some(lost.instance) })
     }
 
-    /// Turns the content into one that is yet to be created. `coordinator` is the coordinator's
-    /// dbid.
+    /// Changes the catalog so that the content is yet to be created. `coordinator` is the dbid of
+    /// the new coordinator, which may have no row yet.
     pub(super) fn record(&self, state: &mut CatalogState, coordinator: Dbid) {
         state.emptied_shards.insert(self.shard, self.log);
 
@@ -80,15 +75,45 @@ impl EmptyContent {
             if self.replicas.iter().any(|new| new.instance == row.instance) {
                 row.desired_state = DesiredState::New;
             } else if self.replaced == Some(row.instance) {
-                *row = reissued(row, DesiredState::Removed);
+                *row = with_new_order(row, DesiredState::Removed);
             } else if row.desired_state != DesiredState::Removed {
                 row.desired_state = DesiredState::Down;
             }
         }
 
-        for row in self.replicas.iter().filter(|_| self.replaced.is_some()) {
-            let last = state.instances.keys().copied().fold(coordinator, Dbid::max);
-            state.instances.insert(Dbid(last.0.saturating_add(1)), row.clone());
+        // Only a replacement needs a new row.
+        if self.replaced.is_some() {
+            for row in &self.replicas {
+                let last = state.instances.keys().copied().fold(coordinator, Dbid::max);
+                state.instances.insert(Dbid(last.0.saturating_add(1)), row.clone());
+            }
         }
     }
+}
+
+/// Returns the survivor with the fewest instances, among those that have no row of this shard.
+fn least_loaded_host<'a>(
+    shard: ShardId,
+    rows: &'a CatalogState,
+    planned: &[Instance],
+    survivors: &BTreeSet<String>,
+) -> Option<&'a Host> {
+    let name = survivors
+        .iter()
+        .filter(|host| rows.instances_of(shard).all(|row| row.host != **host))
+        .min_by_key(|host| {
+            rows.instances.values().chain(planned).filter(|row| row.host == **host).count()
+        })?;
+    rows.hosts.get(name)
+}
+
+/// Returns the first port from `lowest` on that no instance or agent uses. All hosts count, because
+/// several may share a machine.
+fn free_port(lowest: u16, rows: &CatalogState, planned: &[Instance]) -> Option<u16> {
+    let agents = rows.hosts.values().flat_map(|host| &host.agent_addresses);
+    let agent_ports = agents.filter_map(|address| address.rsplit(':').next()?.parse().ok());
+    let instance_ports = rows.instances.values().chain(planned).map(Instance::port);
+
+    let taken: BTreeSet<u16> = instance_ports.chain(agent_ports).collect();
+    (lowest..=u16::MAX).find(|port| !taken.contains(port))
 }

@@ -1,8 +1,11 @@
-//! The reasons why the forced recovery of a cluster ends early.
+//! Why a forced recovery ends early, and why it cannot use an answer or a log.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use outrigger_net::CodecError;
-use outrigger_replica::internals::generation::ForcedRecoveryError;
-use outrigger_wal::{ClusterId, ShardId};
+use outrigger_replica::internals::generation::{ForcedRecoveryError, Unavailable};
+use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 use super::ForcedRecoveryPlan;
 use crate::catalog::tables::Dbid;
@@ -13,13 +16,13 @@ use crate::catalog::tables::Dbid;
 pub enum ClusterRecoveryError {
     #[error(transparent)]
     ForcedRecovery(#[from] ForcedRecoveryError),
-    /// No surviving agent has told the layout. `silent` has those that did not answer, and why.
+    /// No surviving agent knows the layout. `silent` has the hosts without a usable answer.
     #[error(
         "no agent that was asked has a backup of the catalog{}; name another with `--agent`, or \
          all with `--cluster FILE`",
-        list(silent)
+        list_silent(silent)
     )]
-    NoBackup { silent: Vec<(String, String)> },
+    NoBackup { silent: BTreeMap<String, UnusableAnswer> },
     #[error("the agents belong to several clusters: {one}, and {other} at {agent}")]
     MixedClusters { one: ClusterId, other: ClusterId, agent: String },
     #[error("the cluster was never completed; wipe it, and run `outrigger init` again")]
@@ -42,13 +45,14 @@ pub enum ClusterRecoveryError {
         .0.consent().unwrap_or_default()
     )]
     NeedsConsent(Box<ForcedRecoveryPlan>),
-    /// The standby has saved this record only when the fence stopped it.
+    /// A survivor had left its in-sync set, but the plan did not show that. The standby saved this
+    /// change only when the fence stopped it.
     #[error(
         "the replica that is left of content {shard} turns out to be out of sync; repeat the \
          command for a new plan"
     )]
     UnplannedLoss { shard: ShardId },
-    /// The old coordinator has added a content after the plan was made, and that may lose commits.
+    /// The old coordinator added a content after the plan was made, and it may lose commits.
     #[error(
         "content {shard} was added after the plan, and may lose commits; repeat the command for a \
          new plan"
@@ -61,12 +65,46 @@ pub enum ClusterRecoveryError {
     Encoding(CodecError),
 }
 
+impl ClusterRecoveryError {
+    pub(super) fn interrupted(host: &str, reason: impl Display) -> Self {
+        Self::Interrupted { host: host.to_owned(), reason: reason.to_string() }
+    }
+}
+
 impl From<CodecError> for ClusterRecoveryError {
     fn from(error: CodecError) -> Self {
         Self::Encoding(error)
     }
 }
 
-fn list(silent: &[(String, String)]) -> String {
+fn list_silent(silent: &BTreeMap<String, UnusableAnswer>) -> String {
     silent.iter().map(|(host, reason)| format!("; {host}: {reason}")).collect::<Vec<_>>().concat()
+}
+
+/// Why a host counts as one that has not answered. It is displayed as a clause about that host.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum UnusableAnswer {
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
+    #[error("its agent sent an unexpected answer")]
+    Unexpected,
+    #[error("its agent belongs to no cluster")]
+    NoCluster,
+    #[error("its backup of the catalog cannot be read: {0}")]
+    UnreadableBackup(CodecError),
+    #[error("host {name} of cluster {cluster} has its address")]
+    OtherHost { name: String, cluster: ClusterId },
+}
+
+/// Why the directory of a replica has no log that a forced recovery could choose.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnusableLog {
+    #[error("{dir} is empty")]
+    Empty { dir: String },
+    #[error("{reason}")]
+    Unreadable { reason: String },
+    #[error("{dir} belongs to instance {owner}")]
+    OtherInstance { dir: String, owner: InstanceId },
+    #[error("its log was given up when the content began empty")]
+    Abandoned,
 }

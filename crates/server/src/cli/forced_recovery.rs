@@ -17,6 +17,7 @@ use outrigger_cluster::internals::{
 };
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::generation::Unavailable;
 use outrigger_wal::{ClusterId, DurableMark, Lsn, ShardId};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -145,12 +146,12 @@ async fn until_overtaken(
 async fn read_archive(
     location: Location,
     max_wait: Duration,
-) -> Result<BTreeMap<ShardId, ArchivedContent>, String> {
+) -> Result<BTreeMap<ShardId, ArchivedContent>, Unavailable> {
     let read =
         detached(move || Inventory::read(&Archive::open_with_timeout(&location, SURVEY_TIMEOUT)?));
     let inventory = match timeout(max_wait, read).await {
-        Ok(read) => read.map_err(|error| error.to_string())?,
-        Err(_) => return Err(format!("no answer within {max_wait:?}")),
+        Ok(read) => read.map_err(Unavailable::new)?,
+        Err(_) => return Err(Unavailable::new(format!("no answer within {max_wait:?}"))),
     };
 
     let describe = |ShardSummary { shard, generation, end, .. }| {
@@ -187,7 +188,7 @@ async fn ask_agents(
     cluster: Option<ClusterId>,
     hosts: Vec<Host>,
     request: &AgentRequest,
-) -> Vec<Result<AgentResponse, String>> {
+) -> Vec<Result<AgentResponse, Unavailable>> {
     let is_fence = matches!(request, AgentRequest::Fence(_));
     let max_wait = match request {
         AgentRequest::Inspect | AgentRequest::ReadVoter => SURVEY_TIMEOUT,
@@ -205,8 +206,8 @@ async fn ask_agents(
     let mut answers = Vec::new();
     for asked in hosts.iter().map(ask).collect::<Vec<_>>() {
         answers.push(match asked.await {
-            Ok(answer) => answer.map_err(|error| error.cause().to_owned()),
-            Err(error) => Err(error.to_string()),
+            Ok(answer) => answer.map_err(|error| Unavailable::new(error.cause())),
+            Err(error) => Err(Unavailable::new(error)),
         });
     }
     answers

@@ -86,7 +86,7 @@ fn risk_row(shard: ShardId, risk: &ContentRisk) -> Row {
         ArchiveLead::More { point } => ("has more", point.to_string().into()),
     };
 
-    let reasons = risk.absent.iter().map(|(replica, absence)| format!("{replica}: {absence}"));
+    let reasons = risk.absent.iter().map(ToString::to_string);
     let reasons = reasons.collect::<Vec<_>>().join("; ");
     let content = Cell::Signed(shard.0.into());
     Row::new([content, survivor.into(), since, archive.into(), point, reasons.into()])

@@ -14,7 +14,7 @@ use outrigger_cluster::internals::{
     ForcedRecoveryOptions, ForcedRecoveryOutcome, ForcedRecoveryPlan, Host, InstanceSpec,
 };
 use outrigger_net::internals::rpc::Encoding;
-use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::generation::{GenerationState, Unavailable};
 use outrigger_wal::{ClusterId, Micros, ShardId};
 
 use super::agents::{Client, host_name};
@@ -56,7 +56,7 @@ struct Command {
     parent: ClusterId,
     /// Counts the command's steps, so that late answers can be ignored.
     step: u64,
-    answers: Vec<Option<Result<AgentResponse, String>>>,
+    answers: Vec<Option<Result<AgentResponse, Unavailable>>>,
 }
 
 /// Names the request of a command to one agent.
@@ -366,12 +366,15 @@ impl ClusterSim {
                         request,
                     );
                 } else {
-                    world.answer_forced_recovery(question, Err("it cannot be reached".to_owned()));
+                    world.answer_forced_recovery(
+                        question,
+                        Err(Unavailable::new("it cannot be reached")),
+                    );
                 }
             });
 
             self.after(STEP_TIMEOUT, move |world| {
-                world.answer_forced_recovery(question, Err("it does not answer".to_owned()));
+                world.answer_forced_recovery(question, Err(Unavailable::new("it does not answer")));
             });
         }
     }
@@ -379,7 +382,7 @@ impl ClusterSim {
     pub(super) fn answer_forced_recovery(
         &mut self,
         question: Question,
-        answer: Result<AgentResponse, String>,
+        answer: Result<AgentResponse, Unavailable>,
     ) {
         let command = self.control.recovery_admin.commands.get_mut(&question.command);
         let Some(command) = command.filter(|command| command.step == question.step) else { return };
