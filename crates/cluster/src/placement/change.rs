@@ -11,7 +11,7 @@ use super::layout::{
     Role,
 };
 use super::plan::{place_mirrors, place_primaries};
-use super::rules::{check_collisions, check_location, check_pair, host_of};
+use super::rules::{Occupant, check_collisions, check_hosts, check_location, check_pair, host_of};
 
 /// A new location for a mirror.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,15 +61,17 @@ pub fn expand(
     mirroring: Mirroring,
 ) -> Result<Layout, PlacementError> {
     let has_mirrors = !layout.segments(Role::Mirror).is_empty();
-    match (has_mirrors, mirroring) {
-        (true, Mirroring::None) => return Err(PlacementError::ClusterHasMirrors),
-        (false, Mirroring::None) | (true, _) => {}
-        (false, _) => return Err(PlacementError::ClusterHasNoMirrors),
+    let wants_mirrors = mirroring != Mirroring::None;
+    if has_mirrors && !wants_mirrors {
+        return Err(PlacementError::ClusterHasMirrors);
+    }
+    if wants_mirrors && !has_mirrors {
+        return Err(PlacementError::ClusterHasNoMirrors);
     }
 
     let mut after = layout.clone();
     after.hosts.extend_from_slice(hosts);
-    super::rules::check_hosts(&after.hosts)?;
+    check_hosts(&after.hosts)?;
 
     let ring: Vec<&HostSpec> = hosts.iter().filter(|host| host.carries_segments).collect();
     if ring.is_empty() {
@@ -77,7 +79,14 @@ pub fn expand(
     }
 
     place_primaries(&mut after, &ring)?;
-    place_mirrors(&mut after, &ring, mirroring).map_err(|refusal| match refusal {
+    place_mirrors(&mut after, &ring, mirroring).map_err(reword_for_expansion)?;
+    after.check()?;
+    Ok(after)
+}
+
+/// Makes an error say that only the new hosts count, because they form a ring of their own.
+fn reword_for_expansion(error: PlacementError) -> PlacementError {
+    match error {
         PlacementError::TooFewHosts { mirroring, hosts } => {
             PlacementError::TooFewNewHosts { mirroring, hosts }
         }
@@ -85,10 +94,7 @@ pub fn expand(
             PlacementError::TooFewNewHostsToSpread { hosts, primaries }
         }
         other => other,
-    })?;
-
-    after.check()?;
-    Ok(after)
+    }
 }
 
 /// Moves mirrors. The new mirror is built while the old one still runs, so no move may target a
@@ -125,18 +131,19 @@ pub fn move_mirrors(layout: &Layout, moves: &[MirrorMove]) -> Result<MovePlan, P
         }
     }
 
-    let old = layout.instances.iter().map(|placed| (&placed.location, placed.title()));
-    let new = moves
-        .iter()
-        .filter(|mirror_move| !unchanged.contains(&mirror_move.dbid))
-        .map(|mirror_move| (&mirror_move.to, format!("the moved dbid {}", mirror_move.dbid)));
-    check_collisions(layout, old.chain(new))?;
+    // Both locations of a mirror are in use while it moves.
+    let mut occupants: Vec<_> = layout.instances.iter().map(Occupant::of).collect();
+    for MirrorMove { dbid, to } in moves.iter().filter(|moved| !unchanged.contains(&moved.dbid)) {
+        occupants.push(Occupant { location: to, title: format!("the moved dbid {dbid}") });
+    }
+    check_collisions(layout, &occupants)?;
+
     after.check()?;
     Ok(MovePlan { layout: after, inverse, unchanged })
 }
 
-/// Finds locations for failed mirrors on another host, which may be new to the cluster (`recover
-/// -p`).
+/// Finds locations for failed mirrors on another host, which may be new to the cluster. This is
+/// `outrigger recover -p`.
 ///
 /// An existing host of this name keeps its definition. Each mirror gets the lowest free port from
 /// the cluster's lowest segment port on. Its directory stays the same, except that
@@ -149,54 +156,53 @@ pub fn recovery_target(
     failed: &[Dbid],
     onto: &HostSpec,
 ) -> Result<MovePlan, PlacementError> {
-    let mut wider = layout.clone();
+    let mut with_host = layout.clone();
     if layout.host(&onto.name).is_none() {
-        wider.hosts.push(onto.clone());
-        super::rules::check_hosts(&wider.hosts)?;
+        with_host.hosts.push(onto.clone());
+        check_hosts(&with_host.hosts)?;
     }
+    let host = layout.host(&onto.name).unwrap_or(onto);
 
-    let host = host_of(&wider, &location_on(onto), || "a recovered mirror".to_owned())?.clone();
-    let segments = layout.instances.iter().filter(|placed| placed.shard != CATALOG);
-    let lowest =
-        segments.map(|placed| placed.location.port).min().unwrap_or(layout.ports.primaries);
-    let mut taken: BTreeSet<u16> = layout
-        .instances
-        .iter()
-        .filter(|placed| placed.location.host == host.name)
-        .map(|placed| placed.location.port)
-        .chain(host.agent_port)
-        .collect();
-
+    let lowest = lowest_segment_port(layout);
+    let mut taken = ports_in_use(layout, host);
     let mut moves = Vec::new();
     for dbid in failed {
         let mirror = movable(layout, *dbid)?;
-        let network = layout.replica(mirror.shard, Role::Primary).and_then(|primary| {
-            let InstanceLocation { host, address, .. } = &primary.location;
-            Some(layout.host(host)?.address_index(address))
-        });
-
         let Some(port) = (lowest..=u16::MAX).find(|port| !taken.contains(port)) else {
             let most = usize::from(u16::MAX - lowest) + 1;
             return Err(PlacementError::TooMany { what: "ports", found: taken.len() + 1, most });
         };
-
         taken.insert(port);
+
         let to = InstanceLocation {
             host: host.name.clone(),
             // The mirror prefers another network than its primary.
-            address: host.address(network.unwrap_or(0) + 1),
+            address: host.address(network_of_primary(layout, mirror).unwrap_or(0) + 1),
             port,
-            data_dir: data_dir(layout, mirror, &host),
+            data_dir: data_dir(layout, mirror, host),
         };
         moves.push(MirrorMove { dbid: *dbid, to });
     }
 
-    move_mirrors(&wider, &moves)
+    move_mirrors(&with_host, &moves)
 }
 
-fn location_on(host: &HostSpec) -> InstanceLocation {
-    let address = host.address(0);
-    InstanceLocation { host: host.name.clone(), address, port: 0, data_dir: String::new() }
+/// Returns the lowest port that a primary or a mirror has on any host.
+fn lowest_segment_port(layout: &Layout) -> u16 {
+    let segments = layout.instances.iter().filter(|placed| placed.shard != CATALOG);
+    segments.map(|placed| placed.location.port).min().unwrap_or(layout.ports.primaries)
+}
+
+/// Returns the ports of a host's instances and of its agent.
+fn ports_in_use(layout: &Layout, host: &HostSpec) -> BTreeSet<u16> {
+    let instances = layout.instances.iter().filter(|placed| placed.location.host == host.name);
+    instances.map(|placed| placed.location.port).chain(host.agent_port).collect()
+}
+
+/// Returns the index of the network that the primary of this mirror prefers.
+fn network_of_primary(layout: &Layout, mirror: &PlacedInstance) -> Option<usize> {
+    let primary = &layout.replica(mirror.shard, Role::Primary)?.location;
+    Some(layout.host(&primary.host)?.address_index(&primary.address))
 }
 
 /// Returns the mirror with this dbid if it may move.
@@ -215,15 +221,17 @@ fn movable(layout: &Layout, dbid: Dbid) -> Result<&PlacedInstance, PlacementErro
 fn data_dir(layout: &Layout, mirror: &PlacedInstance, onto: &HostSpec) -> String {
     let path = &mirror.location.data_dir;
     let directories = layout.directories.mirrors.iter().chain(&layout.directories.primaries);
-    let prefix_on = |directory: &str, host: &str| {
-        format!("{}/", directory.replace(HOST_PLACEHOLDER, host).trim_end_matches('/'))
-    };
 
     for directory in directories.filter(|directory| directory.contains(HOST_PLACEHOLDER)) {
-        if let Some(rest) = path.strip_prefix(&prefix_on(directory, &mirror.location.host)) {
-            return format!("{}{rest}", prefix_on(directory, &onto.name));
+        if let Some(rest) = path.strip_prefix(&parent_on(directory, &mirror.location.host)) {
+            return format!("{}{rest}", parent_on(directory, &onto.name));
         }
     }
 
     path.clone()
+}
+
+/// Returns a parent directory as it is named on this host, with one trailing slash.
+fn parent_on(directory: &str, host: &str) -> String {
+    format!("{}/", directory.replace(HOST_PLACEHOLDER, host).trim_end_matches('/'))
 }

@@ -1,7 +1,7 @@
 //! Effect of losing hosts on a layout, as planned or as it is now.
 //!
-//! It counts the instances in the layout. Leave out those that could not take over, because they
-//! are down or not in sync. The result then describes the cluster as it is. How likely hosts fail
+//! Every instance in the layout is assumed to be able to take over. To describe a running cluster,
+//! the caller leaves out the instances that are down or not in sync. How likely hosts are to fail
 //! together is not considered.
 
 use std::collections::BTreeMap;
@@ -51,38 +51,27 @@ pub struct DataLoss<H> {
     pub shards: Vec<ShardId>,
 }
 
+/// The hosts of each shard's replicas, as positions in [`Layout::hosts`]. The host of the acting
+/// primary comes first.
+type ReplicaHosts = BTreeMap<ShardId, Vec<usize>>;
+
 /// Computes the effect of losing hosts.
 #[must_use]
 pub fn failure_impact(layout: &Layout) -> FailureImpact {
-    let positions: BTreeMap<&str, usize> = layout
-        .hosts
-        .iter()
-        .enumerate()
-        .map(|(position, host)| (host.name.as_str(), position))
-        .collect();
-    let position_of = |host: &str| positions.get(host).copied().unwrap_or(usize::MAX);
+    let replicas = replica_hosts(layout);
+    let host_losses = host_losses(layout, &replicas);
 
-    // Hosts of each shard's replicas, as positions in the order of hosts; the acting primary's host
-    // comes first.
-    let mut replicas: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-    for role in [Role::Primary, Role::Mirror] {
-        for placed in layout.instances.iter().filter(|placed| placed.role == role) {
-            replicas.entry(placed.shard).or_default().push(position_of(&placed.location.host));
-        }
+    let FatalLosses { by_host, by_pair } = fatal_losses(&replicas);
+    let mut fatal_hosts = Vec::new();
+    for (host, shards) in by_host {
+        fatal_hosts.push(DataLoss { hosts: host_name(layout, host), shards });
     }
 
-    let host_losses = host_losses(layout, &replicas);
-    let (alone, pairs) = data_losses(&replicas);
-    let name = |position: usize| {
-        layout.hosts.get(position).map(|host| host.name.clone()).unwrap_or_default()
-    };
-
-    let fatal_hosts =
-        alone.into_iter().map(|(host, shards)| DataLoss { hosts: name(host), shards }).collect();
-    let fatal_pairs = pairs
-        .into_iter()
-        .map(|((first, second), shards)| DataLoss { hosts: (name(first), name(second)), shards })
-        .collect();
+    let mut fatal_pairs = Vec::new();
+    for ((first, second), shards) in by_pair {
+        let hosts = (host_name(layout, first), host_name(layout, second));
+        fatal_pairs.push(DataLoss { hosts, shards });
+    }
 
     let loads = host_losses.iter().flat_map(|loss| &loss.load);
     let most_acting_primaries = match loads.map(|load| load.after.max(load.before)).max() {
@@ -94,8 +83,29 @@ pub fn failure_impact(layout: &Layout) -> FailureImpact {
     FailureImpact { host_losses, fatal_hosts, fatal_pairs, most_acting_primaries }
 }
 
-fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec<HostLoss> {
-    let mut before = vec![0_usize; layout.hosts.len()];
+fn replica_hosts(layout: &Layout) -> ReplicaHosts {
+    let hosts = layout.hosts.iter().enumerate();
+    let positions: BTreeMap<&str, usize> =
+        hosts.map(|(position, host)| (host.name.as_str(), position)).collect();
+
+    let mut replicas = ReplicaHosts::new();
+    for role in [Role::Primary, Role::Mirror] {
+        for placed in layout.with_role(role) {
+            // A host that the layout does not list gets a position that no other one has.
+            let position = positions.get(placed.location.host.as_str()).copied();
+            replicas.entry(placed.shard).or_default().push(position.unwrap_or(usize::MAX));
+        }
+    }
+    replicas
+}
+
+fn host_name(layout: &Layout, position: usize) -> String {
+    layout.hosts.get(position).map(|host| host.name.clone()).unwrap_or_default()
+}
+
+/// Returns, for each host that holds data, how its primaries would move to the other hosts.
+fn host_losses(layout: &Layout, replicas: &ReplicaHosts) -> Vec<HostLoss> {
+    let mut primaries = vec![0_usize; layout.hosts.len()];
     let mut holds_data = vec![false; layout.hosts.len()];
 
     // For each lost host: the hosts that take over its primaries, and how many.
@@ -107,7 +117,7 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
             }
         }
 
-        if let Some(count) = hosts.first().and_then(|primary| before.get_mut(*primary)) {
+        if let Some(count) = hosts.first().and_then(|primary| primaries.get_mut(*primary)) {
             *count += 1;
         }
 
@@ -119,16 +129,16 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
         }
     }
 
-    let data_hosts = || (0..layout.hosts.len()).filter(|host| holds_data[*host]);
+    let data_hosts: Vec<_> = (0..layout.hosts.len()).filter(|host| holds_data[*host]).collect();
     let mut losses = Vec::new();
-    for lost in data_hosts() {
+    for &lost in &data_hosts {
         let mut load = Vec::new();
-        for survivor in data_hosts().filter(|host| *host != lost) {
+        for &survivor in data_hosts.iter().filter(|host| **host != lost) {
             let promoted = successors[lost].get(&survivor).copied().unwrap_or(0);
             load.push(Load {
                 host: layout.hosts[survivor].name.clone(),
-                before: before[survivor],
-                after: before[survivor] + promoted,
+                before: primaries[survivor],
+                after: primaries[survivor] + promoted,
             });
         }
         losses.push(HostLoss { host: layout.hosts[lost].name.clone(), load });
@@ -137,24 +147,29 @@ fn host_losses(layout: &Layout, replicas: &BTreeMap<ShardId, Vec<usize>>) -> Vec
     losses
 }
 
-type ByHost = BTreeMap<usize, Vec<ShardId>>;
-type ByPair = BTreeMap<(usize, usize), Vec<ShardId>>;
+/// The shards that lose all replicas with one host, or with two. Hosts are given by their positions.
+struct FatalLosses {
+    by_host: BTreeMap<usize, Vec<ShardId>>,
+    by_pair: BTreeMap<(usize, usize), Vec<ShardId>>,
+}
 
-fn data_losses(replicas: &BTreeMap<ShardId, Vec<usize>>) -> (ByHost, ByPair) {
-    let mut alone = ByHost::new();
-    let mut pairs = ByPair::new();
+fn fatal_losses(replicas: &ReplicaHosts) -> FatalLosses {
+    let mut by_host: BTreeMap<usize, Vec<ShardId>> = BTreeMap::new();
+    let mut by_pair: BTreeMap<(usize, usize), Vec<ShardId>> = BTreeMap::new();
     for (shard, hosts) in replicas {
         let mut hosts = hosts.clone();
         hosts.sort_unstable();
         hosts.dedup();
 
         match hosts.as_slice() {
-            [host] => alone.entry(*host).or_default().push(*shard),
-            [first, second] => pairs.entry((*first, *second)).or_default().push(*shard),
+            [host] => by_host.entry(*host).or_default().push(*shard),
+            [first, second] => by_pair.entry((*first, *second)).or_default().push(*shard),
             _ => {}
         }
     }
 
-    pairs.retain(|(first, second), _| !alone.contains_key(first) && !alone.contains_key(second));
-    (alone, pairs)
+    // A pair is not worth listing if one of its hosts is fatal alone.
+    by_pair
+        .retain(|(first, second), _| !by_host.contains_key(first) && !by_host.contains_key(second));
+    FatalLosses { by_host, by_pair }
 }

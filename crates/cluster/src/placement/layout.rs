@@ -1,6 +1,7 @@
 //! Data types of the planner: hosts, and the instances on them.
 //!
-//! These are plain values; [`Layout::check`] validates them.
+//! These are plain values; [`Layout::check`] validates them. As in WarehousePG, a *segment* is a
+//! primary or a mirror of a data shard.
 
 use std::fmt;
 
@@ -168,13 +169,15 @@ impl Layout {
     /// Returns the replicas of all data shards that have this role, in the order of shards.
     #[must_use]
     pub fn segments(&self, role: Role) -> Vec<&PlacedInstance> {
-        let mut found: Vec<_> = self
-            .instances
-            .iter()
-            .filter(|placed| placed.shard != CATALOG && placed.role == role)
-            .collect();
+        let mut found: Vec<_> =
+            self.with_role(role).filter(|placed| placed.shard != CATALOG).collect();
         found.sort_by_key(|placed| placed.shard);
         found
+    }
+
+    /// Returns all instances with this role, including the coordinator or the standby.
+    pub(super) fn with_role(&self, role: Role) -> impl Iterator<Item = &PlacedInstance> {
+        self.instances.iter().filter(move |placed| placed.role == role)
     }
 
     /// Returns the lowest dbid above all current ones.
@@ -216,12 +219,17 @@ impl PlacedInstance {
     /// Returns a name for messages, such as "the primary of content 3".
     #[must_use]
     pub fn title(&self) -> String {
-        match (self.shard, self.role) {
-            (CATALOG, Role::Primary) => "the coordinator".to_owned(),
-            (CATALOG, Role::Mirror) => "the standby".to_owned(),
-            (shard, Role::Primary) => format!("the primary of content {shard}"),
-            (shard, Role::Mirror) => format!("the mirror of content {shard}"),
-        }
+        instance_title(self.shard, self.role)
+    }
+}
+
+/// Returns the name in messages of the instance that has this role in a shard.
+pub(super) fn instance_title(shard: ShardId, role: Role) -> String {
+    match (shard, role) {
+        (CATALOG, Role::Primary) => "the coordinator".to_owned(),
+        (CATALOG, Role::Mirror) => "the standby".to_owned(),
+        (shard, Role::Primary) => format!("the primary of content {shard}"),
+        (shard, Role::Mirror) => format!("the mirror of content {shard}"),
     }
 }
 

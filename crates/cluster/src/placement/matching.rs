@@ -3,6 +3,10 @@
 //! Every host takes as many mirrors as it gives away. If an arrangement satisfies the rule, one is
 //! found. The preferred partner is taken unless something forbids it. The same input gives the same
 //! arrangement.
+//!
+//! Hosts are positions in a ring. A host's *partners* are the hosts that take its mirrors, and its
+//! k-th mirror is in *slot* k. If a wanted partner is full, a breadth-first search looks for a chain
+//! of hosts that can each move one mirror elsewhere, and that ends at a partner with room.
 
 use std::collections::VecDeque;
 
@@ -13,11 +17,20 @@ struct Arrangement<'a> {
     mirrors: usize,
     /// Maximum number of mirrors of one host on the same partner.
     max_per_partner: usize,
+    /// Whether the second host may take a mirror of the first.
     is_allowed: &'a dyn Fn(usize, usize) -> bool,
     /// Partners of each host, by slot.
     partners: Vec<Vec<usize>>,
     /// Number of mirrors that each host has taken so far.
     taken: Vec<usize>,
+}
+
+/// The state of one search for a chain of moves, indexed by host.
+struct Search {
+    /// For each partner that has been reached, the host that wants to give it a mirror.
+    asked_by: Vec<Option<usize>>,
+    /// For each host that has been reached, the full partner that it would leave.
+    released: Vec<Option<usize>>,
 }
 
 /// Returns, for each host in order, the hosts that take its mirrors, by slot.
@@ -55,34 +68,28 @@ impl Arrangement<'_> {
     /// Finds a partner for one more mirror of `host`. Other hosts change partners if that makes
     /// room.
     fn place(&mut self, host: usize, slot: usize) -> bool {
-        // For each partner, the host that requests it; for each host, the partner that it would
-        // release.
-        let mut asked_by: Vec<Option<usize>> = vec![None; self.hosts];
-        let mut released: Vec<Option<usize>> = vec![None; self.hosts];
+        let mut search =
+            Search { asked_by: vec![None; self.hosts], released: vec![None; self.hosts] };
         let mut queue = VecDeque::from([host]);
 
         while let Some(asking) = queue.pop_front() {
             let first = if asking == host { slot } else { 0 };
             for partner in self.ring(asking, first) {
-                let together =
-                    self.partners[asking].iter().filter(|chosen| **chosen == partner).count();
-                if asked_by[partner].is_some()
-                    || together >= self.max_per_partner
-                    || !(self.is_allowed)(asking, partner)
-                {
+                if search.asked_by[partner].is_some() || !self.may_give(asking, partner) {
                     continue;
                 }
 
-                asked_by[partner] = Some(asking);
+                search.asked_by[partner] = Some(asking);
                 if self.taken[partner] < self.mirrors {
-                    self.settle(host, partner, &asked_by, &released);
+                    self.apply_chain(host, partner, &search);
                     return true;
                 }
 
-                for (other, given) in released.iter_mut().enumerate() {
-                    let is_open = other != host && given.is_none();
-                    if is_open && self.partners[other].contains(&partner) {
-                        *given = Some(partner);
+                // The partner is full. Any host with a mirror there could make room by moving it.
+                for (other, released) in search.released.iter_mut().enumerate() {
+                    let is_unvisited = other != host && released.is_none();
+                    if is_unvisited && self.partners[other].contains(&partner) {
+                        *released = Some(partner);
                         queue.push_back(other);
                     }
                 }
@@ -92,6 +99,12 @@ impl Arrangement<'_> {
         false
     }
 
+    /// Returns whether the rules let `host` put one more mirror on `partner`, room aside.
+    fn may_give(&self, host: usize, partner: usize) -> bool {
+        let given = self.partners[host].iter().filter(|chosen| **chosen == partner).count();
+        given < self.max_per_partner && (self.is_allowed)(host, partner)
+    }
+
     /// Returns the other hosts in ring order, beginning with the one that slot `first` prefers.
     fn ring(&self, host: usize, first: usize) -> impl Iterator<Item = usize> + use<> {
         let hosts = self.hosts;
@@ -99,30 +112,22 @@ impl Arrangement<'_> {
         (0..others).map(move |step| (host + 1 + (first + step) % others) % hosts)
     }
 
-    /// Follows the path back from the free partner: each host takes the requested partner and
-    /// releases its old one.
-    fn settle(
-        &mut self,
-        host: usize,
-        free: usize,
-        asked_by: &[Option<usize>],
-        released: &[Option<usize>],
-    ) {
+    /// Follows the chain back from the partner with room. Each host on it moves a mirror to the
+    /// partner that it has asked for, until `host` gets the place that was freed last.
+    fn apply_chain(&mut self, host: usize, free: usize, search: &Search) {
         self.taken[free] += 1;
+
         let mut partner = free;
-        while let Some(asking) = asked_by[partner] {
-            let given = match released[asking] {
-                Some(given) if asking != host => given,
-                _ => {
-                    self.partners[asking].push(partner);
-                    return;
-                }
+        while let Some(asking) = search.asked_by[partner] {
+            let Some(released) = search.released[asking].filter(|_| asking != host) else {
+                self.partners[asking].push(partner);
+                return;
             };
 
-            if let Some(slot) = self.partners[asking].iter().position(|chosen| *chosen == given) {
-                self.partners[asking][slot] = partner;
+            if let Some(slot) = self.partners[asking].iter_mut().find(|slot| **slot == released) {
+                *slot = partner;
             }
-            partner = given;
+            partner = released;
         }
     }
 }

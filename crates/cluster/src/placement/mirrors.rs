@@ -30,12 +30,8 @@ pub(super) fn partners(
         Mirroring::Spread if ring.len() <= primaries => {
             Err(PlacementError::TooFewHostsToSpread { hosts: ring.len(), primaries })
         }
-        Mirroring::Spread => {
-            let is_allowed =
-                |host: usize, partner: usize| are_independent(ring[host], ring[partner]);
-            arrange(ring.len(), primaries, 1, &is_allowed)
-                .map_err(|host| explain_failure(ring, host, mirroring, primaries))
-        }
+        Mirroring::Spread => on_independent_hosts(ring, primaries, 1)
+            .map_err(|host| explain_failure(ring, host, mirroring, primaries)),
         Mirroring::Block { hosts } => blocks(ring, primaries, hosts),
         Mirroring::Rack => {
             if let Some(host) = ring.iter().find(|host| host.rack.is_none()) {
@@ -45,13 +41,27 @@ pub(super) fn partners(
                 are_independent(host, partner) && host.rack != partner.rack
             })
         }
-        _ => on_one_partner(ring, primaries, mirroring, are_independent),
+        Mirroring::Group | Mirroring::None => {
+            on_one_partner(ring, primaries, mirroring, are_independent)
+        }
     }
 }
 
-/// Returns whether two hosts share neither their disks nor a known storage system.
+/// Returns whether these are two different hosts that share no known storage system.
 pub(super) fn are_independent(host: &HostSpec, partner: &HostSpec) -> bool {
     host.name != partner.name && (host.storage.is_none() || host.storage != partner.storage)
+}
+
+/// Places the mirrors of each host on hosts that are independent of it, with at most
+/// `max_per_partner` on any one of them. The error is the first host for which that fails.
+fn on_independent_hosts(
+    hosts: &[&HostSpec],
+    primaries: usize,
+    max_per_partner: usize,
+) -> Result<Vec<Vec<usize>>, usize> {
+    arrange(hosts.len(), primaries, max_per_partner, &|host, partner| {
+        are_independent(hosts[host], hosts[partner])
+    })
 }
 
 /// Places all mirrors of a host on one other host.
@@ -63,8 +73,9 @@ fn on_one_partner(
 ) -> Result<Vec<Vec<usize>>, PlacementError> {
     let found = arrange(ring.len(), 1, 1, &|host, partner| is_allowed(ring[host], ring[partner]))
         .map_err(|host| explain_failure(ring, host, mirroring, 1))?;
-    let repeated = |hosts: Vec<usize>| hosts.into_iter().cycle().take(primaries).collect();
-    Ok(found.into_iter().map(repeated).collect())
+
+    // Each host has got one partner, which takes all its slots.
+    Ok(found.iter().map(|partner| partner.repeat(primaries)).collect())
 }
 
 /// Places the mirrors of a host on the other hosts of its block, as evenly as their storage systems
@@ -84,24 +95,29 @@ fn blocks(
     let mirroring = Mirroring::Block { hosts: block };
     let mut all = Vec::with_capacity(ring.len());
     for (number, hosts) in ring.chunks(block).enumerate() {
-        let is_allowed = |host: usize, partner: usize| are_independent(hosts[host], hosts[partner]);
-        let even = primaries.div_ceil(block - 1);
-        let mut found = Err(0);
-        for max_per_partner in even..=primaries {
-            found = arrange(block, primaries, max_per_partner, &is_allowed);
-            if found.is_ok() {
-                break;
-            }
-        }
+        let found = within_block(hosts, primaries)
+            .map_err(|host| explain_failure(hosts, host, mirroring, 1))?;
 
-        let found = found.map_err(|host| explain_failure(hosts, host, mirroring, 1))?;
-        let in_ring = |of_host: Vec<usize>| {
-            of_host.into_iter().map(|partner| number * block + partner).collect::<Vec<_>>()
-        };
-        all.extend(found.into_iter().map(in_ring));
+        // Positions in the block become positions in the ring.
+        let start = number * block;
+        for partners in found {
+            all.push(partners.iter().map(|partner| start + partner).collect());
+        }
     }
 
     Ok(all)
+}
+
+/// Arranges the mirrors of one block. It tries an even spread first, and then allows ever more
+/// mirrors on one partner. The error is the first host without a partner in the last attempt.
+fn within_block(hosts: &[&HostSpec], primaries: usize) -> Result<Vec<Vec<usize>>, usize> {
+    let even = primaries.div_ceil(hosts.len() - 1);
+    for max_per_partner in even..primaries {
+        if let Ok(found) = on_independent_hosts(hosts, primaries, max_per_partner) {
+            return Ok(found);
+        }
+    }
+    on_independent_hosts(hosts, primaries, primaries)
 }
 
 /// Explains why a host has no partner. `needed` is the number of partners it needs.
@@ -112,18 +128,11 @@ fn explain_failure(
     needed: usize,
 ) -> PlacementError {
     let of = ring.len();
-    let too_large = |name: &dyn Fn(&HostSpec) -> Option<String>| {
-        ring.iter().filter_map(|host| name(host)).find_map(|found| {
-            let hosts = ring.iter().filter(|host| name(host).as_ref() == Some(&found)).count();
-            if hosts * 2 > of { Some((found, hosts)) } else { None }
-        })
-    };
-
-    if let Some((storage, hosts)) = too_large(&|host| host.storage.clone()) {
+    if let Some((storage, hosts)) = shared_by_majority(ring, |host| host.storage.as_ref()) {
         return PlacementError::StorageTooLarge { storage, hosts, of };
     }
     if mirroring == Mirroring::Rack
-        && let Some((rack, hosts)) = too_large(&|host| host.rack.clone())
+        && let Some((rack, hosts)) = shared_by_majority(ring, |host| host.rack.as_ref())
     {
         return PlacementError::RackTooLarge { rack, hosts, of };
     }
@@ -142,4 +151,16 @@ fn explain_failure(
     }
 
     PlacementError::NoPartner { host: ring[host].name.clone() }
+}
+
+/// Returns the rack or storage system that more than half of the hosts share, and their number. The
+/// other hosts are then too few to take all their mirrors.
+fn shared_by_majority(
+    ring: &[&HostSpec],
+    name_of: fn(&HostSpec) -> Option<&String>,
+) -> Option<(String, usize)> {
+    ring.iter().filter_map(|host| name_of(host)).find_map(|name| {
+        let hosts = ring.iter().filter(|host| name_of(host) == Some(name)).count();
+        (hosts * 2 > ring.len()).then(|| (name.clone(), hosts))
+    })
 }

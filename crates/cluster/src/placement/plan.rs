@@ -1,6 +1,8 @@
 //! Layout of a new cluster.
 //!
 //! Shards, dbids, addresses, ports and directories follow from the request and its order alone.
+//! A *ring* is a list of hosts that mirror each other, and a *slot* is the position of an instance
+//! among the primaries or the mirrors of its host. [The parent module](super) has the formulas.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,7 @@ use outrigger_wal::ShardId;
 use super::error::PlacementError;
 use super::layout::{
     CATALOG, Dbid, Directories, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
-    Ports, Role,
+    Ports, Role, instance_title,
 };
 use super::mirrors::partners;
 use super::rules::{MAX_INSTANCES, MIN_PORT, check_hosts};
@@ -87,13 +89,15 @@ fn place_catalog_instance(
     role: Role,
 ) -> Result<(), PlacementError> {
     let dbid = dbid(layout.next_dbid())?;
-    let (what, network) = match role {
-        Role::Primary => ("the coordinator", 0),
-        Role::Mirror => ("the standby", 1),
+
+    // Like the two replicas of any shard, they prefer different networks.
+    let network = match role {
+        Role::Primary => 0,
+        Role::Mirror => 1,
     };
     let Some(host) = layout.host(&placement.host) else {
         return Err(PlacementError::UnknownHost {
-            what: what.to_owned(),
+            what: instance_title(CATALOG, role),
             name: placement.host.clone(),
         });
     };
@@ -148,41 +152,21 @@ pub(super) fn place_mirrors(
     ring: &[&HostSpec],
     mirroring: Mirroring,
 ) -> Result<(), PlacementError> {
-    let expected = layout.primaries_per_host;
-    let found = partners(ring, expected, mirroring)?;
+    let partners = partners(ring, layout.primaries_per_host, mirroring)?;
     if mirroring == Mirroring::None {
         return Ok(());
     }
 
-    let mut by_host: BTreeMap<&str, Vec<&PlacedInstance>> = BTreeMap::new();
-    for primary in layout.segments(Role::Primary) {
-        by_host.entry(&primary.location.host).or_default().push(primary);
-    }
-
-    let mut pairs = Vec::new();
-    for (host, partners) in ring.iter().zip(&found) {
-        let primaries = by_host.remove(host.name.as_str()).unwrap_or_default();
-        if primaries.len() != expected {
-            let host = host.name.clone();
-            return Err(PlacementError::UnevenPrimaries { host, found: primaries.len(), expected });
-        }
-
-        for (primary, partner) in primaries.into_iter().zip(partners) {
-            let network = host.address_index(&primary.location.address);
-            pairs.push((primary.shard, network, *partner));
-        }
-    }
-
-    pairs.sort_unstable();
+    let mirrors = assign_mirrors(layout, ring, &partners)?;
     let numbers = layout.next_dbid()..;
     let mut slots = vec![0; ring.len()];
-    for (number, (shard, network, partner)) in numbers.zip(pairs) {
+    for (number, AssignedMirror { shard, primary_network, partner }) in numbers.zip(mirrors) {
         let host = ring[partner];
         let slot = slots[partner];
         let location = InstanceLocation {
             host: host.name.clone(),
             // Use the other network, so that one switch cannot disconnect both replicas.
-            address: host.address(network + 1),
+            address: host.address(primary_network + 1),
             port: port(layout.ports.mirrors, slot, &host.name, Role::Mirror, shard)?,
             data_dir: layout.directories.of(Role::Mirror, slot, &host.name, shard),
         };
@@ -195,6 +179,48 @@ pub(super) fn place_mirrors(
     Ok(())
 }
 
+/// A mirror that has a host, but no port or directory yet.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AssignedMirror {
+    shard: ShardId,
+    /// The index of the network that its primary prefers.
+    primary_network: usize,
+    /// The position of its host in the ring.
+    partner: usize,
+}
+
+/// Gives the k-th primary of each host that host's k-th partner. Returns the mirrors in the order of
+/// their shards.
+fn assign_mirrors(
+    layout: &Layout,
+    ring: &[&HostSpec],
+    partners: &[Vec<usize>],
+) -> Result<Vec<AssignedMirror>, PlacementError> {
+    let mut by_host: BTreeMap<&str, Vec<&PlacedInstance>> = BTreeMap::new();
+    for primary in layout.segments(Role::Primary) {
+        by_host.entry(&primary.location.host).or_default().push(primary);
+    }
+
+    let expected = layout.primaries_per_host;
+    let mut mirrors = Vec::new();
+    for (host, partners) in ring.iter().zip(partners) {
+        let primaries = by_host.remove(host.name.as_str()).unwrap_or_default();
+        if primaries.len() != expected {
+            let host = host.name.clone();
+            return Err(PlacementError::UnevenPrimaries { host, found: primaries.len(), expected });
+        }
+
+        for (primary, &partner) in primaries.into_iter().zip(partners) {
+            let primary_network = host.address_index(&primary.location.address);
+            mirrors.push(AssignedMirror { shard: primary.shard, primary_network, partner });
+        }
+    }
+
+    mirrors.sort_unstable();
+    Ok(mirrors)
+}
+
+/// Returns the dbid with this number, unless the cluster would have too many instances.
 fn dbid(number: u32) -> Result<Dbid, PlacementError> {
     let found = number as usize;
     match u16::try_from(number) {
@@ -203,6 +229,7 @@ fn dbid(number: u32) -> Result<Dbid, PlacementError> {
     }
 }
 
+/// Returns the port of a slot. `host`, `role` and `shard` only name the instance in the error.
 fn port(
     base: u16,
     slot: usize,
@@ -212,10 +239,7 @@ fn port(
 ) -> Result<u16, PlacementError> {
     let found = usize::from(base) + slot;
     u16::try_from(found).map_err(|_| PlacementError::PortRange {
-        what: match role {
-            Role::Primary => format!("the primary of content {shard}"),
-            Role::Mirror => format!("the mirror of content {shard}"),
-        },
+        what: instance_title(shard, role),
         host: host.to_owned(),
         port: found,
         least: MIN_PORT,

@@ -39,14 +39,12 @@ impl Layout {
         }
 
         check_pairs(self)?;
-        check_collisions(
-            self,
-            self.instances.iter().map(|placed| (&placed.location, placed.title())),
-        )
+        let occupants: Vec<_> = self.instances.iter().map(Occupant::of).collect();
+        check_collisions(self, &occupants)
     }
 }
 
-/// Returns the host of a location.
+/// Returns the host of a location. `what` names the instance in the error.
 pub(super) fn host_of<'a>(
     layout: &'a Layout,
     place: &InstanceLocation,
@@ -67,9 +65,7 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
     let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
     for host in hosts {
         let name = host.name.clone();
-        let is_plain =
-            |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
-        if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) {
+        if !is_valid_host_name(&name) {
             return Err(PlacementError::InvalidHostName { name });
         }
         if !names.insert(&host.name) {
@@ -93,23 +89,34 @@ pub(super) fn check_hosts(hosts: &[HostSpec]) -> Result<(), PlacementError> {
     Ok(())
 }
 
+/// Returns whether a name is safe as a component of a path.
+fn is_valid_host_name(name: &str) -> bool {
+    let is_plain = name.chars().all(|char| char.is_ascii_alphanumeric() || "._-".contains(char));
+    is_plain && !name.is_empty() && !name.starts_with('.')
+}
+
 fn check_directories(layout: &Layout) -> Result<(), PlacementError> {
-    let primaries = layout.primaries_per_host;
-    let check_count = |what, found: usize| {
-        let is_right = found == 1 || found == primaries;
-        if is_right {
-            Ok(())
-        } else {
-            Err(PlacementError::DirectoryCount { what, found, primaries })
-        }
-    };
-    check_count("primaries", layout.directories.primaries.len())?;
+    let directories = &layout.directories;
+    check_directory_count(layout, "primaries", directories.primaries.len())?;
 
     // A cluster without mirrors needs no directories for them.
-    match layout.directories.mirrors.len() {
-        0 if layout.segments(Role::Mirror).is_empty() => Ok(()),
-        found => check_count("mirrors", found),
+    if directories.mirrors.is_empty() && layout.segments(Role::Mirror).is_empty() {
+        return Ok(());
     }
+    check_directory_count(layout, "mirrors", directories.mirrors.len())
+}
+
+/// Checks that there is one parent directory for all slots of a host, or one for each.
+fn check_directory_count(
+    layout: &Layout,
+    what: &'static str,
+    found: usize,
+) -> Result<(), PlacementError> {
+    let primaries = layout.primaries_per_host;
+    if found != 1 && found != primaries {
+        return Err(PlacementError::DirectoryCount { what, found, primaries });
+    }
+    Ok(())
 }
 
 /// Checks that dbids are unique, and that each shard has one primary and at most one mirror.
@@ -173,10 +180,9 @@ pub(super) fn check_location(
 
 /// Checks that no single loss destroys both replicas of a shard.
 fn check_pairs(layout: &Layout) -> Result<(), PlacementError> {
-    let of_role = |role| layout.instances.iter().filter(move |placed| placed.role == role);
     let primaries: BTreeMap<_, _> =
-        of_role(Role::Primary).map(|primary| (primary.shard, primary)).collect();
-    for mirror in of_role(Role::Mirror) {
+        layout.with_role(Role::Primary).map(|primary| (primary.shard, primary)).collect();
+    for mirror in layout.with_role(Role::Mirror) {
         if let Some(primary) = primaries.get(&mirror.shard) {
             check_pair(layout, primary, &mirror.location.host)?;
         }
@@ -188,88 +194,120 @@ fn check_pairs(layout: &Layout) -> Result<(), PlacementError> {
 pub(super) fn check_pair(
     layout: &Layout,
     placed: &PlacedInstance,
-    other: &str,
+    other_host: &str,
 ) -> Result<(), PlacementError> {
     let shard = placed.shard;
-    let unknown =
-        |name: &str| PlacementError::UnknownHost { what: placed.title(), name: name.to_owned() };
-    let host = layout.host(&placed.location.host).ok_or_else(|| unknown(&placed.location.host))?;
-    let other = layout.host(other).ok_or_else(|| unknown(other))?;
+    let host = host_of(layout, &placed.location, || placed.title())?;
+    let Some(other) = layout.host(other_host) else {
+        let name = other_host.to_owned();
+        return Err(PlacementError::UnknownHost { what: placed.title(), name });
+    };
+
     if host.name == other.name {
         return Err(PlacementError::SameHost { shard, host: host.name.clone() });
     }
 
-    let one = host.name.clone();
-    let name = other.name.clone();
-    match (&host.storage, &host.rack) {
-        (Some(storage), _) if !are_independent(host, other) => {
-            let storage = storage.clone();
-            Err(PlacementError::SameStorage { shard, one, other: name, storage })
-        }
-        (_, Some(rack))
-            if layout.mirroring == Mirroring::Rack
-                && shard != CATALOG
-                && host.rack == other.rack =>
-        {
-            let rack = rack.clone();
-            Err(PlacementError::SameRack { shard, one, other: name, rack })
-        }
-        _ => Ok(()),
+    if let Some(storage) = &host.storage
+        && !are_independent(host, other)
+    {
+        return Err(PlacementError::SameStorage {
+            shard,
+            one: host.name.clone(),
+            other: other.name.clone(),
+            storage: storage.clone(),
+        });
+    }
+
+    // The mirroring applies to segments only, so the standby may be in the coordinator's rack.
+    let needs_other_rack = layout.mirroring == Mirroring::Rack && shard != CATALOG;
+    if let Some(rack) = &host.rack
+        && needs_other_rack
+        && host.rack == other.rack
+    {
+        return Err(PlacementError::SameRack {
+            shard,
+            one: host.name.clone(),
+            other: other.name.clone(),
+            rack: rack.clone(),
+        });
+    }
+
+    Ok(())
+}
+
+/// A location, and the name in messages of the instance that uses it.
+pub(super) struct Occupant<'a> {
+    pub(super) location: &'a InstanceLocation,
+    pub(super) title: String,
+}
+
+impl<'a> Occupant<'a> {
+    pub(super) fn of(placed: &'a PlacedInstance) -> Self {
+        Self { location: &placed.location, title: placed.title() }
     }
 }
 
 /// Checks that no two locations share a port or a directory.
-pub(super) fn check_collisions<'a>(
+pub(super) fn check_collisions(
     layout: &Layout,
-    places: impl Iterator<Item = (&'a InstanceLocation, String)>,
+    occupants: &[Occupant<'_>],
 ) -> Result<(), PlacementError> {
-    let mut ports: BTreeMap<(&str, u16), String> = BTreeMap::new();
+    check_ports_differ(layout, occupants)?;
+    check_directories_differ(layout, occupants)
+}
+
+fn check_ports_differ(layout: &Layout, occupants: &[Occupant<'_>]) -> Result<(), PlacementError> {
+    let mut users: BTreeMap<(&str, u16), &str> = BTreeMap::new();
     for host in &layout.hosts {
         if let Some(port) = host.agent_port {
-            ports.insert((&host.name, port), "the agent".to_owned());
+            users.insert((&host.name, port), "the agent");
         }
     }
 
-    // A loopback address belongs to this machine, so all hosts that have one share their files.
-    let mut machines: BTreeMap<&str, Option<&str>> = BTreeMap::new();
-    for host in &layout.hosts {
-        let machine = if is_loopback(host) { None } else { Some(host.name.as_str()) };
-        machines.insert(&host.name, machine);
-    }
-
-    let mut paths = Vec::new();
-    for (place, title) in places {
-        if let Some(one) = ports.insert((&place.host, place.port), title.clone()) {
+    for Occupant { location, title } in occupants {
+        if let Some(earlier) = users.insert((&location.host, location.port), title) {
             return Err(PlacementError::PortTaken {
-                host: place.host.clone(),
-                port: place.port,
-                one,
-                other: title,
-            });
-        }
-        let machine = machines.get(place.host.as_str()).copied().flatten();
-        paths.push((machine, Path::new(&place.data_dir), place, title));
-    }
-
-    // Paths compare by component, so the contents of a directory sort right after it.
-    paths.sort_by_key(|&(machine, path, ..)| (machine, path));
-    for neighbours in paths.windows(2) {
-        let [(machine, path, place, title), (other_machine, other_path, other, other_title)] =
-            neighbours
-        else {
-            continue;
-        };
-        if machine == other_machine && other_path.starts_with(path) {
-            return Err(PlacementError::DirectoryTaken {
-                host: place.host.clone(),
-                path: place.data_dir.clone(),
-                one: title.clone(),
-                other_path: other.data_dir.clone(),
-                other: other_title.clone(),
+                host: location.host.clone(),
+                port: location.port,
+                one: earlier.to_owned(),
+                other: title.clone(),
             });
         }
     }
+    Ok(())
+}
 
+/// Checks that no data directory is, or contains, another one on the same machine.
+fn check_directories_differ(
+    layout: &Layout,
+    occupants: &[Occupant<'_>],
+) -> Result<(), PlacementError> {
+    // A loopback address belongs to this machine, so all hosts that have one share their files.
+    // They are grouped under `None`, and every other host under its name.
+    let remote_hosts = layout.hosts.iter().filter(|host| !is_loopback(host));
+    let remote_hosts: BTreeSet<&str> = remote_hosts.map(|host| host.name.as_str()).collect();
+    let mut machines: BTreeMap<Option<&str>, Vec<&Occupant<'_>>> = BTreeMap::new();
+    for occupant in occupants {
+        let machine = remote_hosts.get(occupant.location.host.as_str()).copied();
+        machines.entry(machine).or_default().push(occupant);
+    }
+
+    for mut occupants in machines.into_values() {
+        // Paths compare by component, so the contents of a directory sort right after it.
+        occupants.sort_by_key(|occupant| Path::new(&occupant.location.data_dir));
+
+        for (one, next) in occupants.iter().zip(occupants.iter().skip(1)) {
+            if Path::new(&next.location.data_dir).starts_with(&one.location.data_dir) {
+                return Err(PlacementError::DirectoryTaken {
+                    host: one.location.host.clone(),
+                    path: one.location.data_dir.clone(),
+                    one: one.title.clone(),
+                    other_path: next.location.data_dir.clone(),
+                    other: next.title.clone(),
+                });
+            }
+        }
+    }
     Ok(())
 }
 
