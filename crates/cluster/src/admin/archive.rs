@@ -1,4 +1,7 @@
 //! The requests of administrators that concern the archive.
+//!
+//! A command may run on a machine that cannot reach the archive. The coordinator then reads or
+//! changes it on the command's behalf.
 
 use outrigger_archive::Location;
 use outrigger_archive::internals::ArchiveOptions;
@@ -36,9 +39,11 @@ pub struct ObjectRead {
 /// A change that a command makes in an archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ArchiveChange {
+    /// Delete the restore point with this name.
     DeletePoint(String),
+    /// Have new snapshots taken.
     RequestSnapshots,
-    /// Have the scheduled verification read the objects with these hashes of their names.
+    /// Have the scheduled verification read some objects, given by the hashes of their names.
     Suspect(Vec<u64>),
     AcceptLosses,
 }
@@ -58,6 +63,7 @@ impl ArchiveRequest {
 
 /// Describes the request to store these encoded settings.
 pub(super) fn describe_settings(encoded: &[u8]) -> String {
+    /// Decodes only the settings that have a location to write to.
     #[derive(Deserialize)]
     struct Written {
         location: Location,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::certificate::CertificateReport;
 use crate::catalog::tables::Dbid;
 
-/// The background of a cluster's state.
+/// The causes and beginnings of the problems in a cluster's state.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Diagnostics {
     /// Everything that is not as it should be.
@@ -28,7 +28,7 @@ pub enum Subject {
     Cluster,
     /// The agent of this host is not connected.
     Host(String),
-    /// The agent of this host has a vote, and does not give it.
+    /// The agent of this host is a voter, but does not vote.
     Vote(String),
     /// The instance does not answer, or is not in sync.
     Instance(Dbid),

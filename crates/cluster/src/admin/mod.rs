@@ -77,13 +77,14 @@ pub enum Request {
     },
     /// Remove a host that has no replicas, with its vote.
     RemoveHost { host: String },
-    /// Give a host a vote that stays there, or take its vote for good.
+    /// Pin a vote to a host, or keep that host from voting.
     SetVote {
         host: String,
         /// Whether it should vote.
         votes: bool,
     },
-    /// Confirm that the votes have followed the connected hosts. It is denied as not ready before.
+    /// Confirm that the votes have followed the connected hosts. Until then, the request is denied as
+    /// not ready.
     CheckVotes,
     /// Return the history, newest entry last.
     History {
@@ -101,7 +102,7 @@ pub enum Request {
     },
     /// Replace the encoded settings of the archive, if they are as expected (`None`: absent).
     SetArchiveSettings { expected: Option<Bytes>, value: Bytes },
-    /// Name the present state in the archive. The answer comes when it can be restored.
+    /// Give the present state a name in the archive. The answer comes once it can be restored.
     CreateRestorePoint(String),
     /// Read or change the archive for a command that cannot reach it.
     Archive(ArchiveRequest),

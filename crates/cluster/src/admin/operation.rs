@@ -1,4 +1,7 @@
-//! Operations as administrators see them: what can be submitted, and how far it is.
+//! Operations as administrators see them: what can be submitted, and how far it has come.
+//!
+//! The coordinator turns a [`Task`] into steps, which it stores in the
+//! [catalog](crate::catalog::operation) and reports as an [`OperationState`].
 
 use std::num::NonZeroU64;
 
@@ -25,6 +28,7 @@ pub enum Task {
     StopHost(String),
     /// Recover the instances of a host, and return them to their preferred roles.
     StartHost(String),
+    /// Start a cluster that was stopped, or has shut itself down.
     Start,
     /// Stop the cluster in order. The coordinator exits once the operation has its outcome.
     Stop,
@@ -111,13 +115,17 @@ impl OperationState {
     /// Returns the progress of the present step if that can be counted, and else of the steps.
     #[must_use]
     pub fn percent(&self) -> u64 {
-        let counted = self.waits.iter().filter_map(|wait| wait.progress);
-        let total = counted.clone().map(|progress| progress.total).fold(0, u64::saturating_add);
-        let (done, total) = match total {
-            0 => (self.completed_steps.into(), self.total_steps.into()),
-            total => (counted.map(|progress| progress.done).fold(0, u64::saturating_add), total),
-        };
+        let mut done = 0_u64;
+        let mut total = 0_u64;
+        for progress in self.waits.iter().filter_map(|wait| wait.progress) {
+            done = done.saturating_add(progress.done);
+            total = total.saturating_add(progress.total);
+        }
 
+        if total == 0 {
+            done = self.completed_steps.into();
+            total = self.total_steps.into();
+        }
         done.saturating_mul(100).checked_div(total).unwrap_or(0).min(100)
     }
 }

@@ -1,4 +1,7 @@
 //! The state of a cluster, as its coordinator sees it.
+//!
+//! This is the answer to [`Request::State`](super::Request::State): the catalog, together with what
+//! heartbeats and agents have reported. `outrigger state`, the status page and the metrics show it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,13 +53,14 @@ impl ClusterState {
     /// Returns whether the cluster file has named a `program` for the shards.
     #[must_use]
     pub fn has_embedders_program(&self) -> bool {
-        self.hosts.iter().any(|member| !member.host.program.is_empty())
+        self.hosts.iter().any(|state| !state.host.program.is_empty())
     }
 
-    /// Returns the shards with data that are not known to take a write and store it on all their
-    /// replicas. A cluster is never called healthy while there is one.
+    /// Returns the data shards for which it is not certain that a write would succeed and reach all
+    /// replicas. A cluster is never called healthy while it has such a shard.
     #[must_use]
     pub fn unhealthy_shards(&self) -> BTreeSet<ShardId> {
+        // The replicas of any other shard are left out, and so count as not ready below.
         let steady = self.shards.iter().filter(|shard| shard.condition == ShardCondition::Steady);
         let replicas: BTreeMap<_, _> = steady
             .flat_map(|shard| &shard.replicas)
@@ -112,7 +116,7 @@ pub struct InstanceState {
     /// The call of its store that fails, while the instance is up.
     #[serde(default)]
     pub store_fault: Option<StoreFaultSummary>,
-    /// Whether it serves in the recorded epoch, and what it has waited for since at least
+    /// Whether it serves in the recorded epoch, and what it has been waiting for during at least
     /// `fts_probe_timeout`. `None` if it is dead or was never heard, and for the replicas of the
     /// catalog.
     pub readiness: Option<Readiness>,
@@ -125,7 +129,7 @@ impl InstanceState {
         self.row.label(self.dbid)
     }
 
-    /// Returns whether it reports that it does its part in every commit.
+    /// Returns whether this instance is in sync as `replica`, and reports that it waits for nothing.
     fn is_ready_as(&self, replica: &ReplicaState) -> bool {
         let expected = Readiness { is_serving: replica.role == Role::Primary, waits_for: None };
         replica.in_sync

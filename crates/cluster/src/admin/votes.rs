@@ -1,4 +1,7 @@
 //! The voters in the state of a cluster.
+//!
+//! Some agents are voters. They own the catalog's own configuration, so a majority of them is needed
+//! to start a coordinator or to activate the standby (S8).
 
 use std::fmt;
 
@@ -24,7 +27,7 @@ pub enum VoteStatus {
     Lost,
 }
 
-/// The number of votes. As text, it also says what follows from it.
+/// How many voters vote. It is displayed together with the consequence for failovers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VoteCount {
     /// The voters that vote.
@@ -65,6 +68,7 @@ impl fmt::Display for VoteCount {
 }
 
 impl ClusterState {
+    /// Counts the voters, and those of them that vote.
     #[must_use]
     pub fn vote_count(&self) -> VoteCount {
         self.votes.iter().map(|vote| vote.status).collect()
