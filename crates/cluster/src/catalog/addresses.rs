@@ -1,4 +1,7 @@
-//! New addresses for hosts, and what follows from them for their instances.
+//! Changes to the addresses of hosts.
+//!
+//! An instance listens at its own port on every address of its host, so its addresses change with
+//! the host's.
 
 use std::collections::BTreeSet;
 
@@ -36,18 +39,7 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
         if host.addresses.is_empty() || host.agent_addresses.is_empty() {
             return Err(ReaddressError::NoAddress { host: name.clone() });
         }
-
-        // Until the change is recorded, that agent would get the orders for the other host.
-        let shares_address = |other: &Host| {
-            other.agent_addresses.iter().any(|address| host.agent_addresses.contains(address))
-        };
-        let mut others = state.hosts.values().filter(|other| other.name != *name);
-        if let Some(other) = others.find(|other| shares_address(other)) {
-            return Err(ReaddressError::AgentAddressTaken {
-                host: name.clone(),
-                other: other.name.clone(),
-            });
-        }
+        check_agent_addresses(state, host)?;
 
         for instance in new.instances.values_mut().filter(|instance| instance.host == *name) {
             instance.addresses = instance_addresses(instance, row, host);
@@ -58,6 +50,20 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
     }
 
     Ok(new)
+}
+
+/// Checks that a host does not take an address at which another host's agent is recorded. Until the
+/// change is recorded, its agent would get the orders for that other host.
+fn check_agent_addresses(state: &CatalogState, host: &Host) -> Result<(), ReaddressError> {
+    for other in state.hosts.values().filter(|other| other.name != host.name) {
+        if other.agent_addresses.iter().any(|address| host.agent_addresses.contains(address)) {
+            return Err(ReaddressError::AgentAddressTaken {
+                host: host.name.clone(),
+                other: other.name.clone(),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Returns a planned instance at the present addresses of its host, which may have changed since
@@ -77,12 +83,11 @@ pub fn addresses_in_use(state: &CatalogState) -> BTreeSet<String> {
     agents.chain(state.instances.values().flat_map(|row| &row.addresses)).cloned().collect()
 }
 
-/// Returns the addresses of an instance, which keeps the network that it prefers.
+/// Returns the addresses of an instance after its host has changed from `old` to `new`. It keeps its
+/// first address if the host still has it, and otherwise prefers the new address in the same network.
 fn instance_addresses(instance: &Instance, old: &Host, new: &Host) -> Vec<String> {
-    let index_in =
-        |host: &Host| host.addresses.iter().position(|address| address == instance.address());
-    let index = index_in(new).or_else(|| index_in(old));
-    let preferred = index.and_then(|index| new.addresses.get(index));
+    let network = preferred_network(instance, new).or_else(|| preferred_network(instance, old));
+    let preferred = network.and_then(|index| new.addresses.get(index));
 
     let others = new.addresses.iter().filter(|address| Some(*address) != preferred);
     preferred
@@ -90,4 +95,9 @@ fn instance_addresses(instance: &Instance, old: &Host, new: &Host) -> Vec<String
         .chain(others)
         .map(|address| join_address(address, instance.port()))
         .collect()
+}
+
+/// Returns the position of an instance's first address among those of a host.
+fn preferred_network(instance: &Instance, host: &Host) -> Option<usize> {
+    host.addresses.iter().position(|address| address == instance.address())
 }

@@ -32,6 +32,7 @@ pub struct CatalogBackup {
 }
 
 impl CatalogBackup {
+    /// Returns the backup of a catalog that `coordinator` serves.
     #[must_use]
     pub fn from_state(state: &CatalogState, coordinator: InstanceId) -> Self {
         let mut rows = CatalogState {
@@ -50,8 +51,8 @@ impl CatalogBackup {
             ..CatalogState::default()
         };
 
-        // A forced recovery would otherwise resume the expansion, and create the shards that it
-        // planned.
+        // The only operation that a backup keeps is a cancelled expansion. A forced recovery would
+        // otherwise resume that expansion, and create the shards that it planned.
         if let Some(operation) = state.cancelled_expansion() {
             rows.operations.push(operation.clone());
             rows.last_operation = operation.id;
@@ -59,14 +60,15 @@ impl CatalogBackup {
                 .retain(|_, row| row.shard == CATALOG || state.shards.contains_key(&row.shard));
         }
 
-        let is_unborn = |shard: &ShardId| {
-            let config = state.shards.get(shard).and_then(|entry| entry.register.config());
-            *shard != CATALOG && config.is_none_or(|config| config.epoch.number == 0)
-        };
+        let shards = rows.instances.values().map(|row| row.shard);
         let uninitialized_shards =
-            rows.instances.values().map(|row| row.shard).filter(is_unborn).collect();
+            shards.filter(|shard| *shard != CATALOG && !has_had_primary(state, *shard)).collect();
         Self { coordinator, rows, uninitialized_shards }
     }
+}
+
+fn has_had_primary(state: &CatalogState, shard: ShardId) -> bool {
+    state.recorded_config(shard).is_some_and(|config| config.epoch.number > 0)
 }
 
 impl Encoding for CatalogBackup {

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use outrigger_wal::ShardId;
 
 use super::operation::{Operation, OperationId, Step};
-use super::state::{CatalogError, CatalogState};
-use super::tables::DesiredState;
+use super::tables::{ClusterSpec, DesiredState};
+use super::{CatalogError, CatalogState};
 use crate::placement::CATALOG;
 
 impl CatalogState {
@@ -31,33 +31,40 @@ impl CatalogState {
 
     /// Returns the shards that are only planned, or that the partition map does not name.
     pub(crate) fn unused_shards(&self) -> BTreeSet<ShardId> {
-        let is_used = |shard: &ShardId| match &self.partition_map {
-            Some(map) => map.shards.contains(shard),
-            None => self.shards.contains_key(shard),
-        };
         let shards = self.instances.values().map(|row| row.shard);
-        shards.filter(|shard| *shard != CATALOG && !is_used(shard)).collect()
+        shards.filter(|shard| *shard != CATALOG && !self.may_hold_rows(*shard)).collect()
+    }
+
+    /// Returns whether the partition map names a shard. Without a map, every created shard counts.
+    fn may_hold_rows(&self, shard: ShardId) -> bool {
+        match &self.partition_map {
+            Some(map) => map.shards.contains(&shard),
+            None => self.shards.contains_key(&shard),
+        }
+    }
+
+    /// Returns whether an expansion has neither created a shard nor begun to move rows.
+    fn is_only_planned(&self, expansion: &ClusterSpec) -> bool {
+        let mut new_shards =
+            expansion.rows.values().map(|row| row.shard).chain(self.unused_shards());
+        self.move_progress().is_none() && new_shards.all(|shard| !self.shards.contains_key(&shard))
     }
 
     /// Checks that no shard of a running expansion can have taken a write.
     pub(crate) fn check_cancellable(&self, id: OperationId) -> Result<(), CatalogError> {
         let operation = self.running_operations().find(|operation| operation.id == id);
         match operation.and_then(|operation| operation.steps.front()) {
+            // It has been cancelled already.
             Some(Step::RemoveShards) => return Ok(()),
-            Some(Step::AddShards(spec))
-                if spec.rows.values().all(|row| !self.shards.contains_key(&row.shard))
-                    && self.move_progress().is_none()
-                    && self.unused_shards().iter().all(|it| !self.shards.contains_key(it)) =>
-            {
-                return Ok(());
-            }
+            Some(Step::AddShards(spec)) if self.is_only_planned(spec) => return Ok(()),
             _ => {}
         }
 
-        // An embedder's clients write without the map.
+        // An embedder's clients write without the map, so it says nothing about their writes.
         let is_written_by_map = self.partition_map.is_some() && !self.has_embedders_program();
         let has_moved = match self.move_progress() {
             Some(progress) => progress.moved > 0,
+            // The moves have either not begun, or they have ended and the map names every shard.
             None => self.unused_shards().is_empty(),
         };
 
@@ -73,22 +80,25 @@ impl CatalogState {
         Err(CatalogError::NotCancellable { reason })
     }
 
+    /// Replaces the remaining steps of an expansion with the one that undoes it.
     pub(super) fn cancel_expansion(&mut self, id: OperationId) -> Result<(), CatalogError> {
         self.check_cancellable(id)?;
 
-        let mut operations = self.operations.iter_mut();
-        if let Some(operation) = operations.find(|it| it.id == id && it.outcome.is_none()) {
+        let mut running =
+            self.operations.iter_mut().filter(|operation| operation.outcome.is_none());
+        if let Some(operation) = running.find(|operation| operation.id == id) {
             operation.steps = [Step::RemoveShards].into();
         }
         Ok(())
     }
 
+    /// Removes a shard of a cancelled expansion, and orders its agents to remove its instances.
     pub(super) fn remove_shard(&mut self, at: u64, shard: ShardId) -> Result<(), CatalogError> {
         if !self.is_undoing_expansion() || !self.unused_shards().contains(&shard) {
             return Err(CatalogError::ShardInUse { shard });
         }
 
-        // No agent has had an order for a shard that was only planned.
+        // No agent has had an order for a shard that was only planned, so its rows can go at once.
         if self.shards.remove(&shard).is_none() {
             self.instances.retain(|_, row| row.shard != shard);
         }

@@ -7,6 +7,7 @@ use outrigger_wal::Lsn;
 use super::record::{CODEC, MAX_RESTORED_BYTES};
 use super::state::CatalogState;
 
+/// Encodes a state together with the LSN up to which it has applied the log.
 pub(crate) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecError> {
     CODEC.encode_compressed(&(state, applied))
 }
@@ -27,11 +28,13 @@ pub(crate) fn encode_within(mut state: CatalogState) -> Result<Bytes, CodecError
             });
         }
 
+        // The size after compression cannot be predicted, so drop the older half and try again.
         let dropped = state.history.drain(..state.history.len().div_ceil(2)).len();
         state.dropped_history = state.dropped_history.saturating_add(dropped as u64);
     }
 }
 
+/// Returns the state in a body, and the LSN up to which it has applied the log.
 pub(crate) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
     CODEC.decode_compressed(body)
 }

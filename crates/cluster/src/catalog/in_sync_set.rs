@@ -1,7 +1,7 @@
 //! The last change of each shard's in-sync set, which the agents keep in their backups.
 //!
-//! It chooses no primary. The plan of a forced recovery shows it, so that an administrator can tell
-//! a survivor that has every commit from one that has been out for a week.
+//! No primary is chosen by it. The plan of a forced recovery shows it, so that an administrator can
+//! tell a survivor that has every commit from one that has been out of sync for a week.
 
 use std::collections::BTreeSet;
 
@@ -27,11 +27,14 @@ impl CatalogState {
     pub(crate) fn note_in_sync_set(&mut self, at: u64, shard: ShardId, config: &ShardConfig) {
         let members = config.members().filter_map(|member| Some(self.row_of(member)?.0)).collect();
         let is_known = self.in_sync_sets.get(&shard).is_some_and(|set| set.members == members);
-        if is_known || config.epoch.number == 0 {
+        let has_had_primary = config.epoch.number > 0;
+        if is_known || !has_had_primary {
             return;
         }
 
         self.in_sync_sets.insert(shard, InSyncSet { members, version: config.version, since: at });
+
+        // Most swaps leave the agents' backups as they are, but this one changes them.
         self.revision = self.revision.saturating_add(1);
     }
 }

@@ -14,6 +14,12 @@ use super::tables::MAX_HISTORY;
 impl CatalogState {
     /// Returns the first way in which the tables contradict each other, if there is one.
     pub(crate) fn find_inconsistency(&self) -> Option<&'static str> {
+        self.find_inconsistent_instance()
+            .or_else(|| self.find_inconsistent_shard())
+            .or_else(|| self.find_inconsistent_table())
+    }
+
+    fn find_inconsistent_instance(&self) -> Option<&'static str> {
         let mut instances = BTreeSet::new();
         for row in self.instances.values() {
             if !self.hosts.contains_key(&row.host) {
@@ -23,7 +29,10 @@ impl CatalogState {
                 return Some("two rows describe the same instance");
             }
         }
+        None
+    }
 
+    fn find_inconsistent_shard(&self) -> Option<&'static str> {
         let mut replicas = BTreeSet::new();
         for entry in self.shards.values() {
             let Some(config) = entry.register.config() else {
@@ -42,7 +51,11 @@ impl CatalogState {
                 }
             }
         }
+        None
+    }
 
+    /// Checks the partition map, the operations and the history.
+    fn find_inconsistent_table(&self) -> Option<&'static str> {
         if let Some(map) = &self.partition_map
             && map.shards.iter().any(|shard| !self.shards.contains_key(shard))
         {

@@ -1,14 +1,19 @@
-//! Cluster catalog: a state store that is replicated by the coordinator's own log (shard -1).
+//! The catalog: the hosts, instances and settings of a cluster, and the configuration of each shard.
 //!
-//! It implements the whole contract of [`StateStore`]. A compare-and-swap is decided when its
-//! record is applied, in log order. Of two swaps against the same version exactly one wins, and
-//! every replay picks the same one. A checkpoint is the whole catalog, stored in two file slots.
+//! It is a state store like any shard's, replicated by the log of shard -1. The coordinator is that
+//! shard's primary, and the standby its mirror. A [`Record`] of the log holds one [`Change`], which
+//! [`CatalogState::apply`] accepts or refuses.
+//!
+//! A compare-and-swap is thus decided in log order. Of two swaps against the same version exactly
+//! one wins, and every replay picks the same one. [`Catalog`] adds what a [`StateStore`] needs. Its
+//! checkpoint is the whole catalog, stored in two file slots.
 //!
 //! [`crate::coordinator`] decides who may request a change and whom to notify.
 
 pub(crate) mod addresses;
 mod backup;
 mod cancellation;
+mod error;
 pub(crate) mod image;
 mod in_sync_set;
 mod invariants;
@@ -32,15 +37,16 @@ use outrigger_wal::{Lsn, Record as LogRecord, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 pub use backup::CatalogBackup;
+pub use error::CatalogError;
 pub(crate) use image::{decode as decode_image, encode_within};
 pub use in_sync_set::InSyncSet;
 pub use partition_map::{MoveProgress, PartitionMap};
 pub(crate) use record::ShardDurableReport;
 pub use record::{Change, Record, Ticket};
-pub use state::{CatalogError, CatalogState, ShardEntry};
+pub use state::{CatalogState, ShardEntry};
 
-/// The only file of a snapshot: the first file slot of a checkpoint, from which opening fills the
-/// other.
+/// The only file of a snapshot. It is the first of a checkpoint's two file slots; opening the
+/// catalog copies it into the second.
 const SNAPSHOT_FILE: &str = "catalog-0";
 
 /// Result of an applied record.
@@ -58,6 +64,7 @@ struct Inner {
     state: CatalogState,
     applied: Lsn,
     checkpointed: Lsn,
+    /// The first failure. Afterwards the catalog applies nothing and writes no checkpoint.
     failed: Option<StoreError>,
     /// Epoch of the coordinator whose outcomes are collected.
     outcomes_for_epoch: Option<u64>,
@@ -133,6 +140,7 @@ impl Catalog {
 
     /// Removes and returns the collected outcomes.
     pub fn take_outcomes(&self) -> Vec<ChangeOutcome> {
+        // Most calls find none, and need not wait for the write lock.
         if self.inner.read().outcomes.is_empty() {
             return Vec::new();
         }
@@ -147,17 +155,19 @@ impl Catalog {
 }
 
 impl Inner {
-    fn check(&self) -> Result<(), StoreError> {
+    fn check_not_failed(&self) -> Result<(), StoreError> {
         match &self.failed {
             Some(error) => Err(error.clone()),
             None => Ok(()),
         }
     }
 
+    /// Fails the catalog for good, and returns its first failure.
     fn fail(&mut self, error: StoreError) -> StoreError {
         self.failed.get_or_insert(error).clone()
     }
 
+    /// Applies a record, and keeps its outcome if this coordinator has appended it.
     fn apply_record(&mut self, record: &Record, rules: Rules) {
         let must_stay_consistent = cfg!(debug_assertions)
             && !matches!(record.change, Change::Restore { .. })
@@ -184,16 +194,13 @@ fn decode(record: &LogRecord) -> Result<Record, StoreError> {
     })
 }
 
-fn other(error: impl std::fmt::Display) -> StoreError {
-    StoreError::Other { cause: error.to_string() }
-}
-
 impl StateStore for Catalog {
     fn apply(&self, run: &[LogRecord]) -> Result<(), StoreError> {
         let mut inner = self.inner.write();
-        inner.check()?;
+        inner.check_not_failed()?;
 
         for batch in batches(run, inner.applied)? {
+            // A batch is applied completely or not at all, so all of it is decoded first.
             let decoded: Result<Vec<_>, _> = batch.iter().map(decode).collect();
             let decoded = decoded.map_err(|error| inner.fail(error))?;
             for record in &decoded {
@@ -211,7 +218,7 @@ impl StateStore for Catalog {
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
-        let encoded = record::CODEC.encode(&self.inner.read().state).map_err(other)?;
+        let encoded = record::CODEC.encode(&self.inner.read().state).map_err(StoreError::other)?;
         Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(encoded))))
     }
 
@@ -224,7 +231,7 @@ impl StateStore for Catalog {
         let mut file = self.checkpoint_file.lock();
         let (body, at) = {
             let inner = self.inner.read();
-            inner.check()?;
+            inner.check_not_failed()?;
             (image::encode(&inner.state, inner.applied), inner.applied)
         };
 
@@ -236,7 +243,9 @@ impl StateStore for Catalog {
             return Err(StoreError::UnreadableSnapshot { reason: error.to_string() });
         }
 
-        let result = body.map_err(other).and_then(|body| file.save(&body).map_err(other));
+        let result = body
+            .map_err(StoreError::other)
+            .and_then(|body| file.save(&body).map_err(StoreError::other));
         let mut inner = self.inner.write();
         result.map_err(|error| inner.fail(error))?;
         inner.checkpointed = at;
@@ -249,7 +258,7 @@ impl StateStore for Catalog {
 
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         let inner = self.inner.read();
-        let body = image::encode(&inner.state, inner.applied).map_err(other)?;
+        let body = image::encode(&inner.state, inner.applied).map_err(StoreError::other)?;
         let slot = FileKind::Catalog.encode_slot(&body);
         Ok(Snapshot::inline(inner.applied, SNAPSHOT_FILE, slot))
     }

@@ -16,6 +16,7 @@ use super::tables::{ClusterSpec, truncate_text};
 
 /// How many finished operations the catalog keeps. The history reaches further back.
 const MAX_FINISHED: usize = 32;
+/// After so many minutes without progress, a maintenance operation is [stale](Operation::is_stale).
 pub(crate) const STALE_MINUTES: u64 = 10;
 /// A command that is typed again finds the running expansion by this title.
 pub(crate) const EXPANSION_TITLE: &str = "expand the cluster";
@@ -35,6 +36,7 @@ impl fmt::Display for OperationId {
 pub struct Operation {
     pub(crate) id: OperationId,
     pub(crate) kind: OperationKind,
+    /// What it does, in words that follow "asked to".
     pub(crate) title: String,
     pub(crate) administrator: String,
     /// In microseconds UTC.
@@ -44,9 +46,11 @@ pub struct Operation {
     pub(crate) completed_steps: u32,
     /// The present step and those after it.
     pub(crate) steps: VecDeque<Step>,
+    /// The replicas that it has brought in sync so far.
     pub(crate) replicas: Vec<ReplicaResult>,
     pub(crate) failures: Vec<String>,
     pub(crate) warnings: Vec<String>,
+    /// `None` while it runs.
     pub(crate) outcome: Option<Outcome>,
 }
 
@@ -65,13 +69,19 @@ pub(crate) enum OperationKind {
 /// A state that an operation brings about. Carrying a step out again has no further effect.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Step {
+    /// Records new mirrors or a new standby.
     AddReplicas(ClusterSpec),
-    /// The replicas that are not in sync yet.
+    /// Brings replicas in sync. The list holds those that are not in sync yet.
     Recover(Vec<Recovery>),
+    /// Removes replicas with their data.
     Remove(Vec<InstanceId>),
+    /// Creates the shards of an expansion.
     AddShards(ClusterSpec),
+    /// Waits until the new shards have their rows.
     AwaitRows,
+    /// Waits until the votes have followed the hosts.
     AwaitVotes,
+    /// Makes a replica the primary of its shard (S9).
     Switchover {
         to: InstanceId,
         /// Whether the next step follows even if the roles stay as they are.
@@ -146,17 +156,17 @@ pub(crate) struct Recovery {
     pub(crate) loss_epoch: Option<u64>,
 }
 
+/// How far the recovery of one replica has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RecoveryStage {
     /// This process must exit first.
-    Hung {
-        pid: u32,
-    },
+    Hung { pid: u32 },
+    /// It has not been ordered to start yet.
     Planned,
     /// It was started while it still counted as in sync, so its primary may yet remove it for its
     /// earlier absence.
     Started,
-    /// If it is excluded from now on, it has failed again.
+    /// It may join the in-sync set. If it is excluded from now on, it has failed again.
     Readmitted,
     /// The operation itself creates it.
     New,
@@ -198,9 +208,9 @@ impl CatalogState {
         OperationId(self.last_operation.0.saturating_add(1))
     }
 
-    /// Gives an unfinished expansion its operation again. A forced recovery keeps that only if it
-    /// was cancelled. Otherwise the rows go on moving, because the partition map alone decides
-    /// that.
+    /// Creates an operation for an expansion that a forced recovery has interrupted. The old
+    /// operation is lost unless it was cancelled, but the rows go on moving, because the partition
+    /// map alone decides that.
     pub(super) fn resume_expansion(&mut self, at: u64) {
         let Some(map) = &self.partition_map else { return };
         let is_finished =
@@ -226,6 +236,7 @@ impl CatalogState {
         self.put_operation(at, &operation);
     }
 
+    /// Adds or replaces an operation, and notes its beginning and its end in the history.
     pub(super) fn put_operation(&mut self, at: u64, operation: &Operation) {
         let Operation { id, title, administrator, outcome, failures, .. } = operation;
         if *id > self.last_operation {
@@ -245,7 +256,11 @@ impl CatalogState {
 
         self.operations.retain(|other| other.id != *id);
         self.operations.push(operation.clone());
+        self.drop_oldest_finished_operation();
+    }
 
+    /// Keeps the number of finished operations within [`MAX_FINISHED`].
+    fn drop_oldest_finished_operation(&mut self) {
         let finished = self.operations.len() - self.running_operations().count();
         if finished > MAX_FINISHED
             && let Some(oldest) = self.operations.iter().position(|row| row.outcome.is_some())

@@ -1,23 +1,25 @@
 //! The orders for instances, which their agents carry out.
 //!
-//! An order is decided from a row that may be outdated when its record is applied, and it cannot be
-//! recalled once an agent may have it. So these rules are checked in log order.
+//! An *order* is an instance's [`DesiredState`] together with a number, [`Instance::run`]. The
+//! coordinator decides on it from a row that may be outdated by the time its record is applied, and
+//! it cannot be recalled once an agent may have it. So these rules are checked in log order.
 //!
 //! # Guarantees
 //! - One number stands for one order, because an agent carries out each number once.
 //! - No order destroys data that commits rely on.
-//! - No replica is promoted while an order to rebuild it may still be carried out. Its source would
-//!   not stop that, because a primary that is cut off does not know that it was replaced.
+//! - No replica is promoted while an order to rebuild it may still be carried out. The old primary
+//!   would still serve that rebuild, because it may be cut off and not know that it was replaced.
 
 use std::num::NonZeroU64;
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::state::{CatalogError, CatalogState};
 use super::tables::{Dbid, DesiredState, Instance};
+use super::{CatalogError, CatalogState};
 
 impl CatalogState {
+    /// Gives an instance the order with the number `run`.
     pub(super) fn order_instance(
         &mut self,
         dbid: Dbid,
@@ -28,7 +30,8 @@ impl CatalogState {
         let old = self.instances.get(&dbid).ok_or(CatalogError::NoInstance { dbid })?;
         let new = Instance { run, max_rate_bytes, ..self.with_order(dbid, old, desired_state)? };
 
-        // The coordinator repeats a decision until it sees it recorded.
+        // A used number is accepted only for the same order, because the coordinator repeats a
+        // decision until it sees it recorded.
         if run <= old.run && new != *old {
             return Err(CatalogError::OrderOvertaken { dbid });
         }
@@ -59,11 +62,14 @@ impl CatalogState {
         Ok(Instance { desired_state, may_be_rebuilding, ..row.clone() })
     }
 
+    /// Records that an instance runs under order `run`, so that no earlier rebuild is pending. The
+    /// confirmation of an outdated order has no effect.
     pub(super) fn confirm_order(&mut self, dbid: Dbid, run: u64) {
         let Some(row) = self.instances.get(&dbid).filter(|row| row.run == run) else { return };
         let mut row = Instance { may_be_rebuilding: false, ..row.clone() };
 
-        // The voters hold the standby's configuration, so its order is confirmed once it is in sync.
+        // The catalog has no configuration of the standby, because the voters hold that. The
+        // coordinator confirms the standby's order only once it is in sync.
         let config = self.recorded_config(row.shard);
         let is_in_sync = config.is_none_or(|config| config.is_member(row.instance));
         if is_in_sync && row.desired_state.should_run() {
@@ -73,6 +79,7 @@ impl CatalogState {
         self.instances.insert(dbid, row);
     }
 
+    /// Checks that no pending rebuild can replace the data of this instance.
     pub(super) fn check_promotable(&self, instance: InstanceId) -> Result<(), CatalogError> {
         match self.row_of(instance) {
             Some((dbid, row)) if row.may_be_rebuilding => {
@@ -90,13 +97,15 @@ impl CatalogState {
         before: &ShardConfig,
         after: &ShardConfig,
     ) {
+        // Before its first epoch, a shard's members may not even have been created.
         if after.epoch.number == 0 {
             return;
         }
 
-        let is_member = |row: &&mut Instance| row.shard == shard && after.is_member(row.instance);
-        for row in self.instances.values_mut().filter(is_member) {
-            // The primary that has let it join grants it no backup any more.
+        let rows = self.instances.values_mut().filter(|row| row.shard == shard);
+        for row in rows.filter(|row| after.is_member(row.instance)) {
+            // Once commits rely on a replica that has just joined, the primary refuses it a base
+            // backup. So a pending order can no longer rebuild it.
             let is_needed = !after.may_rebuild(row.instance);
             if is_needed && !before.is_member(row.instance) {
                 row.may_be_rebuilding = false;
@@ -111,9 +120,5 @@ impl CatalogState {
                 row.desired_state = DesiredState::Up;
             }
         }
-    }
-
-    fn recorded_config(&self, shard: ShardId) -> Option<&ShardConfig> {
-        self.shards.get(&shard)?.register.config()
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
 
-use super::state::{CatalogError, CatalogState};
+use super::{CatalogError, CatalogState};
 
 /// Distribution of rows over shards, in the encoding of the service that owns them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -19,6 +19,7 @@ pub struct PartitionMap {
     pub version: u64,
     /// The shards that hold rows, or take part in a move.
     pub shards: BTreeSet<ShardId>,
+    /// `None` unless rows are moving.
     pub moves: Option<MoveProgress>,
     /// The map. Only the service reads it.
     pub value: Bytes,
@@ -62,12 +63,13 @@ impl CatalogState {
             return Err(CatalogError::ExpansionCancelled);
         }
 
-        // Such a map has no moves, and completes its expansion at once.
+        // An embedder's map has no moves, so setting it completes an expansion at once.
         if self.has_embedders_program() {
             self.has_inherited_expansion = false;
         }
 
-        // The first map of a restored cluster has the version that it had in the source.
+        // Only an expansion replaces the first map. The version shows that even in a restored
+        // cluster, whose first map has the version that it had in the source.
         self.has_expanded |= new.version > 1;
 
         let before = self.partition_map.replace(Arc::clone(new)).and_then(|map| map.moves);
@@ -112,7 +114,7 @@ impl CatalogState {
     /// Returns whether all replicas of a shard are in sync.
     #[must_use]
     pub fn is_fully_in_sync(&self, shard: ShardId) -> bool {
-        let config = self.shards.get(&shard).and_then(|entry| entry.register.config());
+        let config = self.recorded_config(shard);
         config.is_some_and(|config| config.members().count() == config.replicas.len())
     }
 }

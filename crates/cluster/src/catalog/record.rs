@@ -1,4 +1,7 @@
 //! Records of the catalog's log.
+//!
+//! Each [`Record`] holds one [`Change`]. Appending it decides nothing: [`super::state`] accepts or
+//! refuses the change when it is applied, and its author finds that outcome by the [`Ticket`].
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -53,13 +56,11 @@ pub struct ShardDurableReport {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
-    CreateCluster {
-        cluster: ClusterId,
-    },
-    /// Gives a copy of a cluster its own id, and takes the archive of the original from it.
-    AdoptCopy {
-        cluster: ClusterId,
-    },
+    /// Gives the catalog the id of its cluster.
+    CreateCluster { cluster: ClusterId },
+    /// Gives a copy of a cluster its own id, and detaches it from the original's archive.
+    AdoptCopy { cluster: ClusterId },
+    /// Adds a shard with its first configuration.
     CreateShard {
         shard: ShardId,
         /// Identity of its log.
@@ -88,14 +89,9 @@ pub enum Change {
     /// Adds or replaces a host.
     PutHost(Host),
     /// Removes a host that has no instances.
-    RemoveHost {
-        name: String,
-    },
-    /// Adds an instance with its first order. Of one that exists, it changes only the location.
-    PutInstance {
-        dbid: Dbid,
-        row: Instance,
-    },
+    RemoveHost { name: String },
+    /// Adds an instance with its first order. If the instance exists, only its location changes.
+    PutInstance { dbid: Dbid, row: Instance },
     /// Gives an instance a desired state. It is refused if another order has taken its number.
     OrderInstance {
         dbid: Dbid,
@@ -104,14 +100,9 @@ pub enum Change {
         max_rate_bytes: Option<NonZeroU64>,
     },
     /// Records that a replica runs under this order, so no earlier one will be carried out.
-    ConfirmOrder {
-        dbid: Dbid,
-        run: u64,
-    },
+    ConfirmOrder { dbid: Dbid, run: u64 },
     /// Removes an instance that no configuration names.
-    RemoveInstance {
-        dbid: Dbid,
-    },
+    RemoveInstance { dbid: Dbid },
     /// Changes a setting.
     Set {
         /// Name of the setting.
@@ -147,16 +138,15 @@ pub enum Change {
     },
     /// Adds or replaces operations, all at once.
     PutOperations(Vec<Operation>),
-    /// Lets the operation of an expansion undo it, unless rows have moved.
+    /// Turns an expansion into an operation that undoes it, unless rows have moved.
     CancelExpansion(OperationId),
     /// Removes a shard of a cancelled expansion, and orders the removal of its instances.
-    RemoveShard {
-        shard: ShardId,
-    },
+    RemoveShard { shard: ShardId },
 }
 
 impl Change {
-    /// Returns whether the change always concerns what the agents keep a backup of.
+    /// Returns whether the change always affects the rows in the agents' backups. A swap does so
+    /// only if it changes an in-sync set.
     pub(super) const fn affects_backup(&self) -> bool {
         !matches!(
             self,

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::ShardConfig;
+use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_replica::internals::Rules;
-use outrigger_replica::{Conflict, DurableReport, Register};
+use outrigger_replica::{DurableReport, Initiator, Register};
 use outrigger_wal::internals::format::MAX_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, MIN_SEGMENT_BYTES, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::error::CatalogError;
 use super::in_sync_set::InSyncSet;
 use super::invariants::check_succession;
 use super::operation::{Operation, OperationId};
@@ -23,11 +24,8 @@ use super::record::{Change, ShardDurableReport};
 use super::segment_status::SegmentStatus;
 use super::tables::{
     ClusterRunState, Dbid, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS, MAX_INSTANCES,
-    STATUS_ROW_PREFIX,
+    MAX_SHARDS, STATUS_ROW_PREFIX,
 };
-
-/// Maximum number of shards in a cluster.
-pub(crate) const MAX_SHARDS: usize = u16::MAX as usize;
 
 /// The time of a history row that a forced recovery has written. [`Change::Restore`] replaces it
 /// with the time of its own record.
@@ -40,116 +38,8 @@ pub struct ShardEntry {
     pub log: LogId,
     /// Segment size of the log, in bytes.
     pub segment_bytes: u64,
+    /// The shard's configuration, and the durable floor of each replica.
     pub register: Register,
-}
-
-/// Reason why an applied change had no effect.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CatalogError {
-    /// The register refuses this configuration.
-    #[error(transparent)]
-    Conflict(#[from] Conflict),
-    #[error("there is no content {shard}: initialize its first instance")]
-    NoShard { shard: ShardId },
-    #[error("content {shard} exists already")]
-    ShardExists { shard: ShardId },
-    /// The catalog belongs to another cluster.
-    #[error("this is the catalog of cluster {found}, not of {expected}")]
-    WrongCluster {
-        /// The catalog's cluster.
-        found: ClusterId,
-        expected: ClusterId,
-    },
-    /// The cluster has reached its maximum number of shards.
-    #[error("a cluster has at most {MAX_SHARDS} contents")]
-    TooManyShards,
-    #[error(
-        "invalid segment size of {found} bytes: it must be a power of two from \
-         {MIN_SEGMENT_BYTES} to {MAX_SEGMENT_BYTES}"
-    )]
-    SegmentBytes {
-        /// The size, in bytes.
-        found: u64,
-    },
-    /// The cluster has reached its maximum number of hosts or instances.
-    #[error("a cluster has at most {MAX_HOSTS} hosts and {MAX_INSTANCES} instances")]
-    TooManyRows,
-    #[error("the settings of the archive were changed meanwhile: repeat the command")]
-    ArchiveSettingsChanged,
-    #[error("the instance's host is not in the catalog: add the host first")]
-    NoHost,
-    /// The host still has instances.
-    #[error("instance {dbid} is still on this host: remove it first")]
-    HostInUse {
-        /// One of its instances.
-        dbid: Dbid,
-    },
-    #[error("there is no instance {dbid}")]
-    NoInstance { dbid: Dbid },
-    /// Another instance has the same identity, directory or addresses.
-    #[error("instance {dbid} already has this identity, data directory or address")]
-    AlreadyInUse {
-        /// The other instance.
-        dbid: Dbid,
-    },
-    /// A configuration still names the instance.
-    #[error(
-        "instance {dbid} is still part of its content's configuration: remove it from there \
-         first"
-    )]
-    InstanceInUse { dbid: Dbid },
-    /// A recovered catalog can only be restored into an empty one.
-    #[error("this coordinator already has a catalog: a recovered one does not replace it")]
-    NotEmpty,
-    /// The bytes are not a catalog that this release can read.
-    #[error("cannot read the recovered catalog; it may come from another release")]
-    NotACatalog,
-    /// An instance cannot change its identity or its shard.
-    #[error("instance {dbid} has another identity, or belongs to another content")]
-    IdentityMismatch { dbid: Dbid },
-    /// The partition map to replace is not the current one.
-    #[error(
-        "the distribution of rows has changed meanwhile: its version is {}",
-        found.unwrap_or(0)
-    )]
-    PartitionMapChanged {
-        /// The current version; `None` if there is no map.
-        found: Option<u64>,
-    },
-    /// The change would rebuild an in-sync replica or remove a primary.
-    #[error("instance {dbid} is the primary or in the in-sync set: its data is needed")]
-    DataNeeded { dbid: Dbid },
-    /// The order was decided from an outdated row.
-    #[error("instance {dbid} has got another order meanwhile")]
-    OrderOvertaken { dbid: Dbid },
-    /// The change would promote a replica whose data may be replaced at any moment.
-    #[error(
-        "instance {dbid} was ordered to be rebuilt, and its agent has not reported it running since"
-    )]
-    MayBeRebuilding { dbid: Dbid },
-    #[error("the expansion cannot be cancelled: {reason}")]
-    NotCancellable { reason: &'static str },
-    #[error("the expansion was cancelled, so no rows may move")]
-    ExpansionCancelled,
-    #[error("content {shard} may hold rows, so it cannot be removed")]
-    ShardInUse { shard: ShardId },
-    /// An instance can serve only one shard.
-    #[error("instance {instance} already serves content {shard}")]
-    ServesOtherShard {
-        instance: InstanceId,
-        /// The shard that it serves.
-        shard: ShardId,
-    },
-}
-
-impl ShardEntry {
-    /// Records a report, unless it has become stale.
-    fn record_report(&mut self, shard: ShardId, report: &DurableReport) {
-        if let Err(refused) = self.register.report(report) {
-            tracing::debug!(%shard, %refused, "ignored a stale durability report");
-        }
-    }
 }
 
 /// The applied state of the catalog.
@@ -160,7 +50,7 @@ pub struct CatalogState {
     /// The name by which administrators know the cluster. Unlike its id, it need not be unique.
     pub name: String,
     pub shards: BTreeMap<ShardId, ShardEntry>,
-    /// Of the shards that have had a primary.
+    /// The in-sync set of each shard that has had a primary.
     pub in_sync_sets: BTreeMap<ShardId, InSyncSet>,
     /// The shards that have begun empty after the loss of all replicas, each with its new log. No
     /// forced recovery counts a replica with another log.
@@ -204,10 +94,16 @@ impl CatalogState {
         Some(*shard)
     }
 
+    /// Returns the dbid and the row of an instance.
     #[must_use]
     pub fn row_of(&self, instance: InstanceId) -> Option<(Dbid, &Instance)> {
         let mut rows = self.instances.iter();
         rows.find(|(_, row)| row.instance == instance).map(|(dbid, row)| (*dbid, row))
+    }
+
+    /// Returns the recorded configuration of a shard.
+    pub(super) fn recorded_config(&self, shard: ShardId) -> Option<&ShardConfig> {
+        self.shards.get(&shard)?.register.config()
     }
 
     /// Returns the rows of a shard's instances, in the order of their dbids.
@@ -235,126 +131,146 @@ impl CatalogState {
 
     fn decide(&mut self, at: u64, change: &Change, rules: Rules) -> Result<(), CatalogError> {
         match change {
-            Change::PutHost(host) => {
-                if self.hosts.len() >= MAX_HOSTS && !self.hosts.contains_key(&host.name) {
-                    return Err(CatalogError::TooManyRows);
-                }
-                self.hosts.insert(host.name.clone(), host.clone());
-                Ok(())
-            }
-            Change::RemoveHost { name } => {
-                if let Some((dbid, _)) = self.instances.iter().find(|(_, row)| row.host == *name) {
-                    return Err(CatalogError::HostInUse { dbid: *dbid });
-                }
-                self.hosts.remove(name);
-                Ok(())
-            }
-            Change::PutInstance { dbid, row } => self.put_instance(at, *dbid, row),
-            &Change::OrderInstance { dbid, run, desired_state, max_rate_bytes } => {
-                self.order_instance(dbid, run, desired_state, max_rate_bytes)
-            }
-            Change::ConfirmOrder { dbid, run } => {
-                self.confirm_order(*dbid, *run);
-                Ok(())
-            }
-            Change::RemoveInstance { dbid } => self.remove_instance(at, *dbid),
+            Change::CreateCluster { cluster } => self.create_cluster(*cluster)?,
+            Change::AdoptCopy { cluster } => self.adopt_copy(at, *cluster),
+            Change::Restore { body } => self.restore(at, body)?,
+            Change::SetName(name) => self.name.clone_from(name),
+            Change::SetRunState(run_state) => self.set_run_state(at, run_state),
             Change::Set { key, value } => {
                 self.settings.insert(key.clone(), *value);
-                Ok(())
             }
-            Change::SetName(name) => {
-                self.name.clone_from(name);
-                Ok(())
+            Change::SetArchiveSettings { expected, value } => {
+                self.set_archive_settings(at, expected.as_ref(), value)?;
             }
-            Change::SetRunState(run_state) => {
-                if self.run_state != *run_state {
-                    let text = format!("the cluster is {}", describe_run_state(run_state));
-                    self.add_history(at, None, text);
-                }
+            Change::Note { dbid, text } => self.add_history(at, *dbid, text.clone()),
 
-                self.run_state = run_state.clone();
-                Ok(())
+            Change::CreateShard { shard, log, segment_bytes, config } => {
+                self.create_shard(*shard, *log, *segment_bytes, config)?;
+            }
+            Change::SwapConfig { shard, seen, new, proposer, reports } => {
+                // ORDER: the reports come first, because they count even if the swap is refused.
+                for report in reports {
+                    self.record_report(*shard, report);
+                }
+                self.swap_config(at, *shard, *seen, new, *proposer, rules)?;
             }
             Change::RecordReports { reports } => {
                 for ShardDurableReport { shard, report } in reports {
-                    if let Some(row) = self.shards.get_mut(shard) {
-                        row.record_report(*shard, report);
-                    }
+                    self.record_report(*shard, report);
                 }
-                Ok(())
             }
-            Change::SetArchiveSettings { expected, value } => {
-                // A repeated request finds its own value.
-                let is_repeated = self.archive_settings.as_ref() == Some(value);
-                if self.archive_settings != *expected && !is_repeated {
-                    return Err(CatalogError::ArchiveSettingsChanged);
-                }
-                self.archive_settings = Some(value.clone());
-                self.add_history(at, None, "the settings of the archive were changed".into());
-                Ok(())
+            Change::RemoveShard { shard } => self.remove_shard(at, *shard)?,
+            Change::SetPartitionMap { expected, map } => {
+                self.set_partition_map(at, *expected, map)?;
             }
+
+            Change::PutHost(host) => self.put_host(host)?,
+            Change::RemoveHost { name } => self.remove_host(name)?,
+            Change::PutInstance { dbid, row } => self.put_instance(at, *dbid, row)?,
+            Change::OrderInstance { dbid, run, desired_state, max_rate_bytes } => {
+                self.order_instance(*dbid, *run, *desired_state, *max_rate_bytes)?;
+            }
+            Change::ConfirmOrder { dbid, run } => self.confirm_order(*dbid, *run),
+            Change::RemoveInstance { dbid } => self.remove_instance(at, *dbid)?,
+
             Change::PutOperations(operations) => {
                 for operation in operations {
                     self.put_operation(at, operation);
                 }
-                Ok(())
             }
-            Change::CancelExpansion(id) => self.cancel_expansion(*id),
-            Change::RemoveShard { shard } => self.remove_shard(at, *shard),
-            Change::Restore { body } => self.restore(at, body),
-            Change::SetPartitionMap { expected, map } => self.set_partition_map(at, *expected, map),
-            Change::Note { dbid, text } => {
-                self.add_history(at, *dbid, text.clone());
-                Ok(())
-            }
-            Change::CreateCluster { cluster } => {
-                if let Some(found) = self.cluster
-                    && found != *cluster
-                {
-                    return Err(CatalogError::WrongCluster { found, expected: *cluster });
-                }
-                self.cluster = Some(*cluster);
-                Ok(())
-            }
-            Change::AdoptCopy { cluster } => {
-                let original = self.cluster.replace(*cluster).unwrap_or_default();
-                self.archive_settings = None;
-                let text = format!("this copy of cluster {original} has become cluster {cluster}");
-                self.add_history(at, None, text);
-                Ok(())
-            }
-            Change::CreateShard { shard, log, segment_bytes, config } => {
-                self.create_shard(*shard, *log, *segment_bytes, config)
-            }
-            Change::SwapConfig { shard, seen, new, proposer, reports } => {
-                let unassigned = self.check_unassigned(*shard, new);
-                let promotable = self.check_promotable(new.primary);
-                let Some(row) = self.shards.get_mut(shard) else {
-                    return Err(CatalogError::NoShard { shard: *shard });
-                };
-
-                // The reports count even if the swap is refused.
-                for report in reports {
-                    row.record_report(*shard, report);
-                }
-                unassigned?;
-                promotable?;
-                let before = row.register.config().cloned();
-
-                // A replica that an agent manages stays excluded until it is recovered.
-                row.register.manual_rejoin = self.instances.values().any(|row| row.shard == *shard);
-                row.register.compare_and_swap(*seen, new, *proposer, rules)?;
-
-                let after = row.register.config().cloned();
-                if let (Some(before), Some(after)) = (before, after) {
-                    check_succession(&before, &after, rules);
-                    self.record_status_changes(at, *shard, &before, &after);
-                    self.note_in_sync_set(at, *shard, &after);
-                    self.finish_builds(*shard, &before, &after);
-                }
-                Ok(())
-            }
+            Change::CancelExpansion(id) => self.cancel_expansion(*id)?,
         }
+        Ok(())
+    }
+
+    /// Gives the catalog its cluster's id. Repeating the same id succeeds.
+    fn create_cluster(&mut self, cluster: ClusterId) -> Result<(), CatalogError> {
+        if let Some(found) = self.cluster
+            && found != cluster
+        {
+            return Err(CatalogError::WrongCluster { found, expected: cluster });
+        }
+        self.cluster = Some(cluster);
+        Ok(())
+    }
+
+    /// Turns a copy of a cluster into a cluster of its own.
+    fn adopt_copy(&mut self, at: u64, cluster: ClusterId) {
+        let original = self.cluster.replace(cluster).unwrap_or_default();
+
+        // The archive belongs to the original, so the copy must not write to it.
+        self.archive_settings = None;
+
+        let text = format!("this copy of cluster {original} has become cluster {cluster}");
+        self.add_history(at, None, text);
+    }
+
+    fn set_run_state(&mut self, at: u64, run_state: &ClusterRunState) {
+        if self.run_state != *run_state {
+            let text = format!("the cluster is {}", describe_run_state(run_state));
+            self.add_history(at, None, text);
+        }
+        self.run_state = run_state.clone();
+    }
+
+    fn set_archive_settings(
+        &mut self,
+        at: u64,
+        expected: Option<&Bytes>,
+        value: &Bytes,
+    ) -> Result<(), CatalogError> {
+        // A request that is repeated after a lost answer finds its own value.
+        let found = self.archive_settings.as_ref();
+        if found != expected && found != Some(value) {
+            return Err(CatalogError::ArchiveSettingsChanged);
+        }
+
+        self.archive_settings = Some(value.clone());
+        self.add_history(at, None, "the settings of the archive were changed".into());
+        Ok(())
+    }
+
+    /// Records the durable LSN that a replica has reported (S6), unless the report has become stale.
+    fn record_report(&mut self, shard: ShardId, report: &DurableReport) {
+        let Some(entry) = self.shards.get_mut(&shard) else { return };
+        if let Err(refused) = entry.register.report(report) {
+            tracing::debug!(%shard, %refused, "ignored a stale durability report");
+        }
+    }
+
+    /// Replaces version `seen` of a shard's configuration. Every failover, switchover and change of
+    /// an in-sync set takes effect here. The register checks the safety rules.
+    fn swap_config(
+        &mut self,
+        at: u64,
+        shard: ShardId,
+        seen: ConfigVersion,
+        new: &ShardConfig,
+        proposer: Initiator,
+        rules: Rules,
+    ) -> Result<(), CatalogError> {
+        if !self.shards.contains_key(&shard) {
+            return Err(CatalogError::NoShard { shard });
+        }
+        self.check_unassigned(shard, new)?;
+        self.check_promotable(new.primary)?;
+
+        let has_agents = self.instances_of(shard).next().is_some();
+        let entry = self.shards.get_mut(&shard).ok_or(CatalogError::NoShard { shard })?;
+        let before = entry.register.config().cloned();
+
+        // A replica that an agent manages stays excluded until it is recovered.
+        entry.register.manual_rejoin = has_agents;
+        entry.register.compare_and_swap(seen, new, proposer, rules)?;
+
+        let after = entry.register.config().cloned();
+        if let (Some(before), Some(after)) = (before, after) {
+            check_succession(&before, &after, rules);
+            self.record_status_changes(at, shard, &before, &after);
+            self.note_in_sync_set(at, shard, &after);
+            self.finish_builds(shard, &before, &after);
+        }
+        Ok(())
     }
 
     fn create_shard(
@@ -381,11 +297,10 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Restores the catalog of a forced recovery completely or not at all. History rows without a
-    /// time get that of this record.
+    /// Restores the catalog of a forced recovery, completely or not at all.
     fn restore(&mut self, at: u64, body: &[u8]) -> Result<(), CatalogError> {
-        let empty = self.shards.is_empty() && self.instances.is_empty() && self.hosts.is_empty();
-        if !empty || self.run_state != ClusterRunState::Creating {
+        let is_empty = self.shards.is_empty() && self.instances.is_empty() && self.hosts.is_empty();
+        if !is_empty || self.run_state != ClusterRunState::Creating {
             return Err(CatalogError::NotEmpty);
         }
 
@@ -411,46 +326,55 @@ impl CatalogState {
         Ok(())
     }
 
+    fn put_host(&mut self, host: &Host) -> Result<(), CatalogError> {
+        if self.hosts.len() >= MAX_HOSTS && !self.hosts.contains_key(&host.name) {
+            return Err(CatalogError::TooManyRows);
+        }
+        self.hosts.insert(host.name.clone(), host.clone());
+        Ok(())
+    }
+
+    fn remove_host(&mut self, name: &str) -> Result<(), CatalogError> {
+        if let Some((&dbid, _)) = self.instances.iter().find(|(_, row)| row.host == name) {
+            return Err(CatalogError::HostInUse { dbid });
+        }
+        self.hosts.remove(name);
+        Ok(())
+    }
+
+    /// Adds an instance, or changes the location of an existing one.
     fn put_instance(&mut self, at: u64, dbid: Dbid, row: &Instance) -> Result<(), CatalogError> {
         if !self.hosts.contains_key(&row.host) {
             return Err(CatalogError::NoHost);
         }
 
-        let same_place = |other: &Instance| {
-            other.host == row.host
-                && (other.data_dir == row.data_dir || other.addresses == row.addresses)
-        };
-        let taken = self.instances.iter().find(|(id, other)| {
-            **id != dbid && (other.instance == row.instance || same_place(other))
-        });
-        if let Some((dbid, _)) = taken {
-            return Err(CatalogError::AlreadyInUse { dbid: *dbid });
+        let mut others = self.instances.iter().filter(|(other, _)| **other != dbid);
+        if let Some((&dbid, _)) = others.find(|(_, other)| other.collides_with(row)) {
+            return Err(CatalogError::AlreadyInUse { dbid });
         }
 
-        let row = match self.instances.get(&dbid) {
-            Some(old) if old.shard != row.shard || old.instance != row.instance => {
-                return Err(CatalogError::IdentityMismatch { dbid });
-            }
-            Some(old) => Instance {
-                host: row.host.clone(),
-                addresses: row.addresses.clone(),
-                data_dir: row.data_dir.clone(),
-                ..old.clone()
-            },
-            None if self.instances.len() >= MAX_INSTANCES => return Err(CatalogError::TooManyRows),
-            None => {
-                let first = self.with_order(dbid, row, row.desired_state)?;
-                let shard = row.shard;
-                let host = &row.host;
-                self.add_history(
-                    at,
-                    Some(dbid),
-                    format!("added for contentid {shard} on host {host}"),
-                );
-                first
-            }
+        let Some(existing) = self.instances.get_mut(&dbid) else {
+            return self.add_instance(at, dbid, row);
         };
+        if existing.shard != row.shard || existing.instance != row.instance {
+            return Err(CatalogError::IdentityMismatch { dbid });
+        }
 
+        // Its order stays, because `row` may have been read before a later order was recorded.
+        existing.host.clone_from(&row.host);
+        existing.addresses.clone_from(&row.addresses);
+        existing.data_dir.clone_from(&row.data_dir);
+        Ok(())
+    }
+
+    fn add_instance(&mut self, at: u64, dbid: Dbid, row: &Instance) -> Result<(), CatalogError> {
+        if self.instances.len() >= MAX_INSTANCES {
+            return Err(CatalogError::TooManyRows);
+        }
+        let row = self.with_order(dbid, row, row.desired_state)?;
+
+        let text = format!("added for contentid {} on host {}", row.shard, row.host);
+        self.add_history(at, Some(dbid), text);
         self.instances.insert(dbid, row);
         Ok(())
     }
@@ -477,22 +401,9 @@ impl CatalogState {
     ) {
         let mut changed = Vec::new();
         for (dbid, row) in self.instances.iter().filter(|(_, row)| row.shard == shard) {
-            let old_status =
-                before.replica(row.instance).map(|_| SegmentStatus::of(before, row.instance));
-            if after.replica(row.instance).is_none() {
-                continue;
-            }
-
-            let new_status = SegmentStatus::of(after, row.instance);
-            if old_status != Some(new_status) {
-                let role = new_status.role.letter();
-                let status = new_status.status.letter();
-                let mode = new_status.mode.letter();
-                let text = format!(
-                    "{STATUS_ROW_PREFIX} for dbid {dbid} with contentid {shard} to \
-                     {role}, {status}, and {mode}"
-                );
-                changed.push((*dbid, text));
+            let Some(status) = status_in(after, row.instance) else { continue };
+            if status_in(before, row.instance) != Some(status) {
+                changed.push((*dbid, describe_status_change(*dbid, shard, status)));
             }
         }
 
@@ -501,6 +412,7 @@ impl CatalogState {
         }
     }
 
+    /// Appends a row to the history, and drops the oldest one if it is full.
     pub(crate) fn add_history(&mut self, at: u64, dbid: Option<Dbid>, description: String) {
         self.history.push_back(HistoryEntry { at, dbid, description });
         if self.history.len() > MAX_HISTORY {
@@ -520,6 +432,21 @@ impl CatalogState {
         }
         Ok(())
     }
+}
+
+/// Returns the status of an instance; `None` if the configuration does not name it.
+fn status_in(config: &ShardConfig, instance: InstanceId) -> Option<SegmentStatus> {
+    config.replica(instance).map(|_| SegmentStatus::of(config, instance))
+}
+
+/// Returns the history row for a new status, in WarehousePG's wording.
+fn describe_status_change(dbid: Dbid, shard: ShardId, new: SegmentStatus) -> String {
+    let role = new.role.letter();
+    let status = new.status.letter();
+    let mode = new.mode.letter();
+    format!(
+        "{STATUS_ROW_PREFIX} for dbid {dbid} with contentid {shard} to {role}, {status}, and {mode}"
+    )
 }
 
 fn describe_run_state(run_state: &ClusterRunState) -> String {

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 pub use crate::placement::Dbid;
 use crate::placement::Role;
 
+/// Maximum number of shards in a cluster.
+pub(crate) const MAX_SHARDS: usize = u16::MAX as usize;
 /// Maximum number of hosts in a cluster.
 pub(crate) const MAX_HOSTS: usize = 4096;
 /// Maximum number of instances in a cluster.
@@ -92,12 +94,13 @@ pub struct Instance {
     pub data_dir: String,
     /// Desired state of its process.
     pub desired_state: DesiredState,
-    /// Number of the desired state. An agent carries out each higher number once.
+    /// The number of its current *order*, which is its desired state. An agent carries out each
+    /// higher number once.
     pub run: u64,
     /// Maximum rate of a rebuild, in bytes per second; `None` means unlimited.
     pub max_rate_bytes: Option<NonZeroU64>,
-    /// Whether its agent may still carry out an order to rebuild it. A later order does not rule
-    /// that out before the agent has it, and the catalog promotes no such replica.
+    /// Whether its agent may still carry out an order to rebuild it. This stays set after a later
+    /// order, until the agent is known to have that one. The catalog promotes no such replica.
     pub may_be_rebuilding: bool,
 }
 
@@ -112,6 +115,12 @@ impl Instance {
     /// Returns its name in messages, such as `dbid 3 (sdw2:6000)`.
     pub(crate) fn label(&self, dbid: Dbid) -> String {
         format!("dbid {dbid} ({}:{})", self.host, self.port())
+    }
+
+    /// Returns whether both rows have the same identity, or the same place on one host.
+    pub(super) fn collides_with(&self, other: &Self) -> bool {
+        let shares_place = self.data_dir == other.data_dir || self.addresses == other.addresses;
+        self.instance == other.instance || (self.host == other.host && shares_place)
     }
 
     /// Returns the first address without its port.
