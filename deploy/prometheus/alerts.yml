@@ -131,7 +131,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: The voters have no majority, so failovers may stand still
+          summary: The voters have no majority, so failovers may be blocked
           description: Start the agents that `outrigger state -e` names.
 
       - alert: OutriggerArchiveLostObjects

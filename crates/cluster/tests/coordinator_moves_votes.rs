@@ -109,7 +109,7 @@ fn hosts_can_be_lost_one_after_the_other() {
     assert_eq!(cluster.voters(), "cdw sdw1 sdw3");
     assert_eq!(cluster.fleet.history("the voters are now cdw, sdw1, sdw3"), 1);
     cluster.fleet.lose_host("sdw1");
-    assert_eq!(cluster.count(), "2 of 3 agents vote; one more lost stops all failovers");
+    assert_eq!(cluster.count(), "2 of 3 agents vote; losing one more stops all failovers");
 }
 
 #[test]

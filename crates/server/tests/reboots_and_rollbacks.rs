@@ -46,7 +46,7 @@ fn a_machine_that_was_replaced_in_place_gets_its_replicas_its_standby_and_its_vo
     });
 
     cluster.kill_host(2);
-    cluster.wait_for_state("-e", "2 of 3 agents vote; one more lost stops all failovers");
+    cluster.wait_for_state("-e", "2 of 3 agents vote; losing one more stops all failovers");
     cluster.write(20);
     cluster.shell("cd data/sdw2 && rm -r agent primary mirror standby").ok();
 

@@ -74,6 +74,6 @@ pub(super) fn describe_settings(encoded: &[u8]) -> String {
         Ok(Written { location, options }) => {
             format!("archive to {}, keeping {}", location.url, options.retention())
         }
-        Err(_) => "change the settings of the archive, and write none".to_owned(),
+        Err(_) => "change the settings of the archive, with no archive to write to".to_owned(),
     }
 }

@@ -33,7 +33,7 @@ impl Request {
             Self::Readdress { .. } => "change the addresses of the hosts".to_owned(),
             Self::RemoveHost { host } => format!("remove host {host}"),
             Self::SetVote { host, votes: true } => format!("give host {host} a vote"),
-            Self::SetVote { host, votes: false } => format!("take the vote of host {host}"),
+            Self::SetVote { host, votes: false } => format!("take the vote away from host {host}"),
             Self::Set { key, value } => {
                 match Setting::find(crate::config::settings::settings_table(), key) {
                     Ok(setting) => format!("set {key} to {}", setting.text(*value)),

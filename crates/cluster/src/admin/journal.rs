@@ -247,7 +247,7 @@ impl Journal {
         if !primary.row.desired_state.should_run() {
             None
         } else if was_dead {
-            Some(Cause::new(Source::PastSymptom, "it counted as dead for a moment"))
+            Some(Cause::new(Source::PastSymptom, "it was briefly considered dead"))
         } else if was_disconnected {
             Some(Cause::new(Source::PastSymptom, "it had no connection to the coordinator"))
         } else {

@@ -60,8 +60,8 @@ impl fmt::Display for VoteCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} agents vote; ", self.voting, self.voters)?;
         match self.spare() {
-            None => f.write_str("that is no majority, so failovers may stand still"),
-            Some(0) => f.write_str("one more lost stops all failovers"),
+            None => f.write_str("without a majority, failovers may be blocked"),
+            Some(0) => f.write_str("losing one more stops all failovers"),
             Some(spare) => write!(f, "{spare} more may be lost"),
         }
     }

@@ -14,12 +14,13 @@ use super::tables::{Host, Instance};
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReaddressError {
-    #[error("there is no host {host:?}; hosts keep their names")]
+    #[error("there is no host {host:?}; a host can change its addresses, but not its name")]
     UnknownHost { host: String },
     #[error("host {host} has no address")]
     NoAddress { host: String },
     #[error(
-        "the agent of {host} takes the old address of the agent of {other}; give it another port"
+        "the agent of {host} would take the old address of the agent of {other}; give it another \
+         port"
     )]
     AgentAddressTaken { host: String, other: String },
 }

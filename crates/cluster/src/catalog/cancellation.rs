@@ -69,7 +69,7 @@ impl CatalogState {
         };
 
         let reason = if !is_written_by_map {
-            "its contents may have taken writes"
+            "the new contents may have accepted writes"
         } else if has_moved {
             "rows have moved, and cannot move back"
         } else if self.has_inherited_expansion {

@@ -41,7 +41,7 @@ pub enum CatalogError {
     /// The cluster has reached its maximum number of hosts or instances.
     #[error("a cluster has at most {MAX_HOSTS} hosts and {MAX_INSTANCES} instances")]
     TooManyRows,
-    #[error("the settings of the archive were changed meanwhile: repeat the command")]
+    #[error("someone else has just changed the settings of the archive: repeat the command")]
     ArchiveSettingsChanged,
     #[error("the instance's host is not in the catalog: add the host first")]
     NoHost,
@@ -66,7 +66,7 @@ pub enum CatalogError {
     )]
     InstanceInUse { dbid: Dbid },
     /// A recovered catalog can only be restored into an empty one.
-    #[error("this coordinator already has a catalog: a recovered one does not replace it")]
+    #[error("this coordinator already has a catalog, which a recovered one may not replace")]
     NotEmpty,
     /// The bytes are not a catalog that this release can read.
     #[error("cannot read the recovered catalog; it may come from another release")]
@@ -76,7 +76,7 @@ pub enum CatalogError {
     IdentityMismatch { dbid: Dbid },
     /// The partition map to replace is not the current one.
     #[error(
-        "the distribution of rows has changed meanwhile: its version is {}",
+        "the distribution of rows has just changed, and is now at version {}",
         found.unwrap_or(0)
     )]
     PartitionMapChanged {
@@ -84,14 +84,15 @@ pub enum CatalogError {
         found: Option<u64>,
     },
     /// The change would rebuild an in-sync replica or remove a primary.
-    #[error("instance {dbid} is the primary or in the in-sync set: its data is needed")]
+    #[error("instance {dbid} is the primary or an in-sync mirror, so its data is still needed")]
     DataNeeded { dbid: Dbid },
     /// The order was decided from an outdated row.
-    #[error("instance {dbid} has got another order meanwhile")]
+    #[error("another change to instance {dbid} was recorded first")]
     OrderOvertaken { dbid: Dbid },
     /// The change would promote a replica whose data may be replaced at any moment.
     #[error(
-        "instance {dbid} was ordered to be rebuilt, and its agent has not reported it running since"
+        "instance {dbid} may be in the middle of a rebuild: one was ordered, and its agent has \
+         not reported the instance running since"
     )]
     MayBeRebuilding { dbid: Dbid },
     #[error("the expansion cannot be cancelled: {reason}")]

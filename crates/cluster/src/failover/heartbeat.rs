@@ -182,10 +182,7 @@ impl From<&StoreFault> for StoreFaultSummary {
 #[non_exhaustive]
 pub enum HeartbeatError {
     /// The datagram does not start like a heartbeat.
-    #[error(
-        "the datagram is not a heartbeat; another program uses this port, or the port it \
-         came from"
-    )]
+    #[error("the datagram is not a heartbeat; another program may be using one of the two ports")]
     Foreign,
     /// The checksum is wrong, or the datagram was truncated.
     #[error("a heartbeat does not match its checksum: it was corrupted on the way")]
@@ -317,7 +314,7 @@ impl Heartbeat {
         let instance = reader.instance()?;
         let counter = reader.u64()?;
         let incarnation = reader.u64()?;
-        let unknown = HeartbeatError::Malformed { what: "its phase is unknown here" };
+        let unknown = HeartbeatError::Malformed { what: "it has an unknown phase" };
         let phase = InstancePhase::from_code(reader.u8()?).ok_or(unknown)?;
 
         let condition = reader.u8()?;
@@ -378,7 +375,7 @@ fn take_progress(
     condition: u8,
 ) -> Result<Option<ReplicaProgress>, HeartbeatError> {
     if condition > LOST {
-        return Err(HeartbeatError::Malformed { what: "its replica's condition is unknown here" });
+        return Err(HeartbeatError::Malformed { what: "it has an unknown replica condition" });
     }
 
     let progress = ReplicaProgress {
@@ -423,7 +420,7 @@ fn take_store_fault(
         (3, 0 | 1) => StoreCall::Snapshot,
         (4, 0 | 1) => StoreCall::Verify,
         (5, 0 | 1) => StoreCall::Fingerprint,
-        _ => return Err(HeartbeatError::Malformed { what: "its store's fault is unknown here" }),
+        _ => return Err(HeartbeatError::Malformed { what: "it has an unknown store fault" }),
     };
     Ok(Some(StoreFaultSummary { call, calls_for_switchover: switchover == 1 }))
 }
@@ -445,7 +442,7 @@ fn put_readiness(out: &mut BytesMut, readiness: Readiness) {
 }
 
 fn take_readiness(reader: &mut FieldReader<'_>) -> Result<Readiness, HeartbeatError> {
-    let unknown = HeartbeatError::Malformed { what: "its readiness is unknown here" };
+    let unknown = HeartbeatError::Malformed { what: "it has an unknown readiness" };
     let is_serving = match reader.u8()? {
         0 => false,
         1 => true,

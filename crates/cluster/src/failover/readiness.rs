@@ -123,8 +123,8 @@ impl Display for WaitReason {
             Self::ServingBlocker(serving_blocker) => serving_blocker.fmt(f),
             Self::Repair => f.write_str("a part of its log is corrupt on every replica"),
             Self::Shortage => f.write_str("its disk is full, or it cannot open its files"),
-            Self::Disk => f.write_str("its disk is late with a write"),
-            Self::Mirror => f.write_str("it waits for a mirror that does not answer it or lags"),
+            Self::Disk => f.write_str("its disk is late in completing a write"),
+            Self::Mirror => f.write_str("it waits for a mirror that lags or does not answer"),
             Self::Apply => f.write_str("its store does not apply the committed log"),
         }
     }

@@ -311,11 +311,11 @@ fn add_history(state: &mut CatalogState, attempt: &Attempt) {
 fn describe_known_loss(shard: ShardId, risk: &ContentRisk) -> Option<String> {
     let mut text = match risk.survivor {
         Survivor::None => format!("content {shard} had no replica left, and began empty"),
-        _ if risk.is_stale() => format!("content {shard} went on from a replica out of sync"),
+        _ if risk.is_stale() => format!("content {shard} continued from an out-of-sync replica"),
         _ => return None,
     };
     if let ArchiveLead::More { point } = risk.archive {
-        text.push_str(&format!("; the archive has its rows at {point}"));
+        text.push_str(&format!("; the archive can restore its rows as of {point}"));
     }
     Some(text)
 }

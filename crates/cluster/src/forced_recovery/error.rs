@@ -18,29 +18,32 @@ pub enum ClusterRecoveryError {
     ForcedRecovery(#[from] ForcedRecoveryError),
     /// No surviving agent knows the layout. `silent` has the hosts without a usable answer.
     #[error(
-        "no agent that was asked has a backup of the catalog{}; name another with `--agent`, or \
-         all with `--cluster FILE`",
+        "none of the agents that were asked has a backup of the catalog{}; name another agent \
+         with `--agent`, or all of them with `--cluster FILE`",
         list_silent(silent)
     )]
     NoBackup { silent: BTreeMap<String, UnusableAnswer> },
-    #[error("the agents belong to several clusters: {one}, and {other} at {agent}")]
+    #[error(
+        "the agents belong to several clusters: the one at {agent} belongs to {other}, and \
+         another to {one}; name the agents of one cluster only"
+    )]
     MixedClusters { one: ClusterId, other: ClusterId, agent: String },
-    #[error("the cluster was never completed; wipe it, and run `outrigger init` again")]
+    #[error("the creation of this cluster never finished; wipe it, and run `outrigger init` again")]
     Incomplete,
-    #[error("dbid {dbid} is no replica of a content")]
+    #[error("dbid {dbid} is not the primary or the mirror of any content")]
     NotAReplica { dbid: Dbid },
-    #[error("host {host} cannot have the coordinator: {reason}")]
+    #[error("the new coordinator cannot run on host {host}: {reason}")]
     UnusableHost { host: String, reason: String },
     #[error(
-        "content {shard} has no replica left, and no place to begin empty; move the files that \
-         cannot be read out of one of its directories"
+        "content {shard} has no replica left, and no surviving host has a directory in which it \
+         could begin empty; move the unreadable files out of one of its directories"
     )]
     NoPlace { shard: ShardId },
     #[error("content {shard} of this second site has no replica left; create the site again")]
     SecondSite { shard: ShardId },
     /// The plan gives up commits, and the options do not allow that. Nothing has changed.
     #[error(
-        "this plan gives up acknowledged commits, so it needs `{}`; to keep them, bring a replica \
+        "this plan loses acknowledged commits, so it needs `{}`; to keep them, bring a replica \
          back, or use `outrigger backup restore` if the archive has more",
         .0.consent().unwrap_or_default()
     )]
@@ -48,14 +51,14 @@ pub enum ClusterRecoveryError {
     /// A survivor had left its in-sync set, but the plan did not show that. The standby saved this
     /// change only when the fence stopped it.
     #[error(
-        "the replica that is left of content {shard} turns out to be out of sync; repeat the \
-         command for a new plan"
+        "the surviving replica of content {shard} is out of sync, which the plan did not show; \
+         repeat the command for a new plan"
     )]
     UnplannedLoss { shard: ShardId },
     /// The old coordinator added a content after the plan was made, and it may lose commits.
     #[error(
-        "content {shard} was added after the plan, and may lose commits; repeat the command for a \
-         new plan"
+        "content {shard} was added after the plan was made, and may lose commits; repeat the \
+         command for a new plan"
     )]
     UnplannedContent { shard: ShardId },
     /// A survivor has failed or refused a request.
@@ -92,7 +95,7 @@ pub enum UnusableAnswer {
     NoCluster,
     #[error("its backup of the catalog cannot be read: {0}")]
     UnreadableBackup(CodecError),
-    #[error("host {name} of cluster {cluster} has its address")]
+    #[error("its address now belongs to host {name} of cluster {cluster}")]
     OtherHost { name: String, cluster: ClusterId },
 }
 
@@ -105,6 +108,6 @@ pub(super) enum UnusableLog {
     Unreadable { reason: String },
     #[error("{dir} belongs to instance {owner}")]
     OtherInstance { dir: String, owner: InstanceId },
-    #[error("its log was given up when the content began empty")]
+    #[error("its log was abandoned when the content began empty")]
     Abandoned,
 }

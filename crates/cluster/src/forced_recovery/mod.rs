@@ -262,7 +262,7 @@ impl ClusterRecovery {
         layout: &CatalogBackup,
     ) -> Result<(), ClusterRecoveryError> {
         if let Some(host) = layout.rows.hosts.keys().find(|host| !attempt.hosts.contains(*host)) {
-            let reason = "it was added to the cluster after the plan";
+            let reason = "it was added to the cluster after the plan was made";
             return Err(ClusterRecoveryError::interrupted(host, reason));
         }
 

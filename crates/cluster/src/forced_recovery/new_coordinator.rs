@@ -47,7 +47,7 @@ pub(super) fn choose_coordinator(
     let name = options.host.as_ref().or(surviving_old_host).or(survivors.first());
     let name = name.cloned().unwrap_or_default();
     let Some(host) = rows.hosts.get(&name).filter(|_| survivors.contains(&name)) else {
-        return Err(unusable_host(&name, "it is no survivor"));
+        return Err(unusable_host(&name, "it is not one of the surviving hosts"));
     };
 
     let mut on_host = predecessors.iter().filter(|old| old.row.host == name);
@@ -59,7 +59,10 @@ pub(super) fn choose_coordinator(
 
     // A new row is modelled on the old coordinator's: the same port, and a similar directory.
     let Some(CatalogReplica { row: model, .. }) = predecessors.first() else {
-        return Err(unusable_host(&name, "the old coordinator is unknown"));
+        return Err(unusable_host(
+            &name,
+            "the catalog lists no earlier coordinator to take a port from",
+        ));
     };
     let data_dir = options.data_dir.clone().unwrap_or_else(|| data_dir_on(&name, model));
     let port = model.port();
@@ -99,7 +102,7 @@ fn check_free(
     for (dbid, row) in &rows.instances {
         let is_neighbour = row.shard != CATALOG && row.host == host;
         if is_neighbour && (row.port() == port || row.data_dir == data_dir) {
-            let reason = format!("dbid {dbid} has port {port} or directory {data_dir}");
+            let reason = format!("dbid {dbid} already uses port {port} or directory {data_dir}");
             return Err(unusable_host(host, &reason));
         }
     }

@@ -245,7 +245,7 @@ impl ClusterRecovery {
         let absence = if self.options.lost.contains(&row.host) {
             Absence::HostLost
         } else {
-            let reason = "an earlier forced recovery has given its log up".to_owned();
+            let reason = "an earlier forced recovery has abandoned its log".to_owned();
             Absence::Unreadable { reason }
         };
         AbsentReplica { name: row.host.clone(), absence }

@@ -12,7 +12,7 @@ pub enum PlacementError {
     NoHosts,
     #[error("a host needs at least one primary: raise segments_per_host")]
     NoPrimaries,
-    #[error("too many {what}: {found}, and at most {most} are possible")]
+    #[error("too many {what}: {found}, but the limit is {most}")]
     TooMany {
         /// Name of the exceeded quantity, as a plural.
         what: &'static str,
@@ -119,8 +119,8 @@ pub enum PlacementError {
     #[error("host {host} has no rack, and rack mirroring needs one for each host: add it")]
     NoRack { host: String },
     #[error(
-        "rack {rack} has {hosts} of {of} hosts: with more than half in one rack, the others have \
-         no room for its mirrors; move hosts, or choose another mirroring"
+        "rack {rack} has {hosts} of {of} hosts, which is more than half, so the other racks have \
+         no room for its mirrors; move hosts, or choose another kind of mirroring"
     )]
     RackTooLarge {
         rack: String,
@@ -130,8 +130,8 @@ pub enum PlacementError {
         of: usize,
     },
     #[error(
-        "storage system {storage} serves {hosts} of {of} hosts: with more than half on one \
-         system, the others have no room for their mirrors; move hosts to other storage"
+        "storage system {storage} serves {hosts} of {of} hosts, which is more than half, so the \
+         other hosts have no room for their mirrors; move hosts to other storage"
     )]
     StorageTooLarge {
         storage: String,
@@ -155,8 +155,9 @@ pub enum PlacementError {
     },
     /// Each rule can be satisfied, but not all of them together.
     #[error(
-        "host {host}: racks and storage systems together leave no host for its mirrors with the \
-         same number on each; distribute racks differently over storage systems, or add hosts"
+        "host {host}: its mirrors cannot be placed, because racks and storage systems together \
+         allow no layout with equally many mirrors on each host; distribute racks differently \
+         over storage systems, or add hosts"
     )]
     NoPartner { host: String },
     /// Both replicas are on the same host.
@@ -219,8 +220,8 @@ pub enum PlacementError {
     },
     /// The number of parent directories is wrong.
     #[error(
-        "{found} directories for {what}: give one for all, or one for each of the {primaries} on \
-         a host"
+        "{found} directories are given for {what}: give one for all, or one for each of the \
+         {primaries} {what} on a host"
     )]
     DirectoryCount {
         /// Whether they are for primaries or mirrors.
@@ -241,9 +242,8 @@ pub enum PlacementError {
     },
     /// Two data directories are the same, or one contains the other.
     #[error(
-        "host {host}: {path} of {one} and {other_path} of {other} are on the same machine, and \
-         one is or contains the other: give them separate directories (\"{{host}}\" stands for \
-         the host's name)"
+        "host {host}: {path} of {one} and {other_path} of {other} overlap on the same machine: \
+         give them separate directories (\"{{host}}\" in a path stands for the host's name)"
     )]
     DirectoryTaken {
         /// Host of the first instance.
@@ -254,7 +254,7 @@ pub enum PlacementError {
         other_path: String,
         other: String,
     },
-    #[error("two instances have dbid {dbid}: the catalog that this was read from is corrupt")]
+    #[error("two instances have dbid {dbid}, so the catalog is corrupt")]
     DuplicateDbid { dbid: Dbid },
     /// The shard has two primaries or two mirrors.
     #[error(
@@ -294,14 +294,17 @@ pub enum PlacementError {
     )]
     ClusterHasNoMirrors,
     /// A mirrored cluster cannot expand without mirrors.
-    #[error("the cluster has mirrors, so an expansion needs them too: choose a mirroring")]
+    #[error(
+        "the cluster has mirrors, so an expansion needs them too: choose group, spread, block or \
+         rack mirroring"
+    )]
     ClusterHasMirrors,
     #[error("there is no instance with dbid {dbid}: see `outrigger state`")]
     NoInstance { dbid: Dbid },
     /// The coordinator and the standby cannot move like this.
     #[error(
-        "dbid {dbid} is the coordinator or the standby, which cannot be moved like this: use \
-         `outrigger standby init`"
+        "dbid {dbid} is the coordinator or the standby, and only mirrors can move: use `outrigger \
+         standby init`"
     )]
     CatalogInstance { dbid: Dbid },
     /// The instance is an acting primary.
