@@ -19,8 +19,8 @@ pub struct ConsistencyWarning {
 /// The subject of a [`ConsistencyWarning`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConsistencyWarningKind {
-    /// The shard began an epoch without the replica, which this coordinator has never heard. The new
-    /// primary's log was therefore checked only against its recorded durable floor (S6).
+    /// The shard began an epoch without the replica, which this coordinator has never heard. The
+    /// new primary's log was therefore checked only against its recorded durable floor (S6).
     NotCompared,
     /// The replica's log ends below its durable floor (S6).
     BelowFloor,

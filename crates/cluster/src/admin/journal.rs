@@ -5,8 +5,8 @@
 //! 1. It opens an [`Incident`] for everything that is wrong, and closes those that are over.
 //! 2. It keeps the most telling cause of each instance's incident. A cause outlives its symptom: a
 //!    killed primary runs again a second later, and the journal still knows the signal.
-//! 3. It compares the state with the previous one to find failovers and changes of the in-sync sets.
-//!    Each waits a moment for its cause, and then becomes a [`Notice`].
+//! 3. It compares the state with the previous one to find failovers and changes of the in-sync
+//!    sets. Each waits a moment for its cause, and then becomes a [`Notice`].
 //!
 //! The journal only observes, so no failover depends on it.
 

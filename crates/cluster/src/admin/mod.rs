@@ -83,8 +83,8 @@ pub enum Request {
         /// Whether it should vote.
         votes: bool,
     },
-    /// Confirm that the votes have followed the connected hosts. Until then, the request is denied as
-    /// not ready.
+    /// Confirm that the votes have followed the connected hosts. Until then, the request is denied
+    /// as not ready.
     CheckVotes,
     /// Return the history, newest entry last.
     History {

@@ -129,7 +129,8 @@ impl InstanceState {
         self.row.label(self.dbid)
     }
 
-    /// Returns whether this instance is in sync as `replica`, and reports that it waits for nothing.
+    /// Returns whether this instance is in sync as `replica`, and reports that it waits for
+    /// nothing.
     fn is_ready_as(&self, replica: &ReplicaState) -> bool {
         let expected = Readiness { is_serving: replica.role == Role::Primary, waits_for: None };
         replica.in_sync

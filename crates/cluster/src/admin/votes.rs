@@ -1,7 +1,7 @@
 //! The voters in the state of a cluster.
 //!
-//! Some agents are voters. They own the catalog's own configuration, so a majority of them is needed
-//! to start a coordinator or to activate the standby (S8).
+//! Some agents are voters. They own the catalog's own configuration, so a majority of them is
+//! needed to start a coordinator or to activate the standby (S8).
 
 use std::fmt;
 

@@ -84,8 +84,9 @@ pub fn addresses_in_use(state: &CatalogState) -> BTreeSet<String> {
     agents.chain(state.instances.values().flat_map(|row| &row.addresses)).cloned().collect()
 }
 
-/// Returns the addresses of an instance after its host has changed from `old` to `new`. It keeps its
-/// first address if the host still has it, and otherwise prefers the new address in the same network.
+/// Returns the addresses of an instance after its host has changed from `old` to `new`. It keeps
+/// its first address if the host still has it, and otherwise prefers the new address in the same
+/// network.
 fn instance_addresses(instance: &Instance, old: &Host, new: &Host) -> Vec<String> {
     let network = preferred_network(instance, new).or_else(|| preferred_network(instance, old));
     let preferred = network.and_then(|index| new.addresses.get(index));

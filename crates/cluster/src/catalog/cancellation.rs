@@ -2,8 +2,8 @@
 //!
 //! A new shard takes writes for a bucket only after the partition map has recorded that bucket as
 //! moved. The cancellation and the maps are decided in log order, so either the first such map
-//! refuses the cancellation, or the cancellation refuses that map. The service then drops its moves,
-//! and the shards that the map no longer names are removed.
+//! refuses the cancellation, or the cancellation refuses that map. The service then drops its
+//! moves, and the shards that the map no longer names are removed.
 //!
 //! That argument needs the newest map. A forced recovery takes its map from a backup, so an
 //! expansion that it has inherited cannot be cancelled. A cancellation that the backup records

@@ -1,4 +1,5 @@
-//! The catalog: the hosts, instances and settings of a cluster, and the configuration of each shard.
+//! The catalog: the hosts, instances and settings of a cluster, and the configuration of each
+//! shard.
 //!
 //! It is a state store like any shard's, replicated by the log of shard -1. The coordinator is that
 //! shard's primary, and the standby its mirror. A [`Record`] of the log holds one [`Change`], which

@@ -230,7 +230,8 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Records the durable LSN that a replica has reported (S6), unless the report has become stale.
+    /// Records the durable LSN that a replica has reported (S6), unless the report has become
+    /// stale.
     fn record_report(&mut self, shard: ShardId, report: &DurableReport) {
         let Some(entry) = self.shards.get_mut(&shard) else { return };
         if let Err(refused) = entry.register.report(report) {

@@ -16,8 +16,8 @@ pub enum Decision {
         /// The new primary.
         to: InstanceId,
     },
-    /// Ask a primary that is unreachable, or whose store is faulty, to switch over (S9). The request
-    /// goes through the mirror, which hears it. Repeating the request is harmless.
+    /// Ask a primary that is unreachable, or whose store is faulty, to switch over (S9). The
+    /// request goes through the mirror, which hears it. Repeating the request is harmless.
     SwitchoverThrough { mirror: InstanceId },
     /// No reachable replica is certain to have every commit. Nothing is promoted until one returns,
     /// or until an administrator accepts data loss (S10).

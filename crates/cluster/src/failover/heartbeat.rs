@@ -29,8 +29,8 @@ use crate::service::usage::Usage;
 pub const DATAGRAM_BYTES: usize = 224;
 /// First bytes of a heartbeat; the first one is not ASCII.
 pub(crate) const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
-/// Version of the layout of both datagrams. Raise [`outrigger_net::internals::rpc::VERSION`] with it, because
-/// that is the one which a process reports.
+/// Version of the layout of both datagrams. Raise [`outrigger_net::internals::rpc::VERSION`] with
+/// it, because that is the one which a process reports.
 pub const HEARTBEAT_VERSION: u16 = 1;
 
 // The kinds of datagram.

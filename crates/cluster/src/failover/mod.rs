@@ -16,8 +16,8 @@
 //!
 //! # Guarantees
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
-//!   its durable floor (S6) or that may be rebuilt at any moment. The labels are the safety rules in
-//!   `docs/design/failover.md`.
+//!   its durable floor (S6) or that may be rebuilt at any moment. The labels are the safety rules
+//!   in `docs/design/failover.md`.
 //! - Nothing is promoted while the primary answers, unless it has stepped down (S9), does not
 //!   start to serve, or has lost all connections. A primary that has begun to serve is never
 //!   replaced for being slow, however long a transaction holds its store.
@@ -130,7 +130,8 @@ fn unable_to_serve_for(
 }
 
 /// Returns whether the primary has long been waiting for its store or its log, while a mirror could
-/// serve at once. Without such a mirror the primary stays, because it may become ready at any moment.
+/// serve at once. Without such a mirror the primary stays, because it may become ready at any
+/// moment.
 fn should_yield(view: &ShardView<'_>, primary: &ReplicaView, options: &DetectOptions) -> bool {
     if !primary.readiness.is_held_up() || primary.waited_for < options.serve_within() {
         return false;

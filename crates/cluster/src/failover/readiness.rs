@@ -108,8 +108,8 @@ impl Readiness {
     }
 }
 
-/// Returns the LSN up to which the present store has the committed log. Unlike the applied LSN, this
-/// follows the replay of a store that was reopened.
+/// Returns the LSN up to which the present store has the committed log. Unlike the applied LSN,
+/// this follows the replay of a store that was reopened.
 pub(crate) fn store_position(status: &Status) -> Lsn {
     match status.unapplied_bytes {
         Some(bytes) => Lsn(status.commit.0.saturating_sub(bytes)),

@@ -209,10 +209,11 @@ fn is_follower(choice: Option<&Choice>, row: &Instance) -> bool {
     choice.is_some_and(|choice| choice.followers.contains(&row.instance))
 }
 
-/// Returns the entry of a replica that follows the `earlier` ones, of which the first is the primary.
+/// Returns the entry of a replica that follows the `earlier` ones, of which the first is the
+/// primary.
 ///
-/// A shard has three replicas while a mirror is being moved. The third one then replaces the second,
-/// once an administrator recovers it.
+/// A shard has three replicas while a mirror is being moved. The third one then replaces the
+/// second, once an administrator recovers it.
 fn replica_info(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
     let kind = match earlier {
         [_primary, mirror, ..] => ReplicaKind::Replacement { of: mirror.instance },
@@ -270,7 +271,8 @@ fn choose_standby(
     Some(CatalogReplica { dbid, row })
 }
 
-/// Lets the next version of the partition map exceed every one that a surviving shard may have seen.
+/// Lets the next version of the partition map exceed every one that a surviving shard may have
+/// seen.
 fn raise_map_version(state: &mut CatalogState, coordinator_epoch: u64) {
     // A cluster that was restored from an archive counts on from the epochs of its source.
     let earlier_epochs = settings::mark(state, settings::RESTORED_EPOCH);

@@ -26,8 +26,9 @@ pub(super) struct EmptyContent {
 }
 
 impl EmptyContent {
-    /// Places the content in its old directories if a survivor has one, and otherwise on the survivor
-    /// with the fewest instances. `planned` are the other instances that the forced recovery creates.
+    /// Places the content in its old directories if a survivor has one, and otherwise on the
+    /// survivor with the fewest instances. `planned` are the other instances that the forced
+    /// recovery creates.
     pub(super) fn place(
         shard: ShardId,
         rows: &CatalogState,

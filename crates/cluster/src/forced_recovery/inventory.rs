@@ -1,9 +1,9 @@
 //! What the agents have reported to a forced recovery, and the layout that follows from it.
 //!
-//! The *layout* is the newest copy of the catalog's rows: the hosts, instances and settings. It says
-//! whom to ask and which replicas to expect. The replicas' own files say which logs exist. A host
-//! that is named as lost may answer all the same. Its answer is kept so that the plan can refuse
-//! that, but neither its catalog nor its logs are used.
+//! The *layout* is the newest copy of the catalog's rows: the hosts, instances and settings. It
+//! says whom to ask and which replicas to expect. The replicas' own files say which logs exist. A
+//! host that is named as lost may answer all the same. Its answer is kept so that the plan can
+//! refuse that, but neither its catalog nor its logs are used.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,8 +90,8 @@ impl Inventory {
             });
         }
 
-        // The administrator may give an agent by its address alone. Later rounds know the names, and
-        // must check them, because the address of a lost host may have been reused.
+        // The administrator may give an agent by its address alone. Later rounds know the names,
+        // and must check them, because the address of a lost host may have been reused.
         if is_same_cluster && (is_first_round || found.name == asked.name) {
             self.hosts.insert(found.name.clone(), found);
         } else {
@@ -172,7 +172,8 @@ impl Inventory {
         ClusterRecoveryError::NoBackup { silent: self.silent.clone() }
     }
 
-    /// Returns the newest checkpoint that a surviving coordinator or standby has of this generation.
+    /// Returns the newest checkpoint that a surviving coordinator or standby has of this
+    /// generation.
     fn newest_checkpoint(&self, generation: Option<ClusterId>) -> Option<CatalogState> {
         self.survivors()
             .flat_map(|host| &host.instances)

@@ -144,8 +144,8 @@ impl ClusterRecovery {
             (Phase::Surveying, Archive(archived)) => {
                 self.archived = Some(archived);
 
-                // ORDER: the logs are read again after the archive, which would otherwise seem to be
-                // ahead of a primary that still commits.
+                // ORDER: the logs are read again after the archive, which would otherwise seem to
+                // be ahead of a primary that still commits.
                 let survivors = self.inventory.forget_survivors();
                 Ok(self.survey(survivors))
             }

@@ -107,9 +107,9 @@ impl Survivor {
     }
 }
 
-/// Returns the newest configuration in the files of these replicas, if it is newer than the recorded
-/// set. Either may be the newer one: a replica hears of changes while its agent is down, and an
-/// agent while its replica is.
+/// Returns the newest configuration in the files of these replicas, if it is newer than the
+/// recorded set. Either may be the newer one: a replica hears of changes while its agent is down,
+/// and an agent while its replica is.
 fn newer_config<'a>(
     replicas: &[&Candidate<'a>],
     recorded: Option<&InSyncSet>,

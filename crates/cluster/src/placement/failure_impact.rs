@@ -147,7 +147,8 @@ fn host_losses(layout: &Layout, replicas: &ReplicaHosts) -> Vec<HostLoss> {
     losses
 }
 
-/// The shards that lose all replicas with one host, or with two. Hosts are given by their positions.
+/// The shards that lose all replicas with one host, or with two. Hosts are given by their
+/// positions.
 struct FatalLosses {
     by_host: BTreeMap<usize, Vec<ShardId>>,
     by_pair: BTreeMap<(usize, usize), Vec<ShardId>>,

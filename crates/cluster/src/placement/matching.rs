@@ -5,8 +5,8 @@
 //! arrangement.
 //!
 //! Hosts are positions in a ring. A host's *partners* are the hosts that take its mirrors, and its
-//! k-th mirror is in *slot* k. If a wanted partner is full, a breadth-first search looks for a chain
-//! of hosts that can each move one mirror elsewhere, and that ends at a partner with room.
+//! k-th mirror is in *slot* k. If a wanted partner is full, a breadth-first search looks for a
+//! chain of hosts that can each move one mirror elsewhere, and that ends at a partner with room.
 
 use std::collections::VecDeque;
 

@@ -189,8 +189,8 @@ struct AssignedMirror {
     partner: usize,
 }
 
-/// Gives the k-th primary of each host that host's k-th partner. Returns the mirrors in the order of
-/// their shards.
+/// Gives the k-th primary of each host that host's k-th partner. Returns the mirrors in the order
+/// of their shards.
 fn assign_mirrors(
     layout: &Layout,
     ring: &[&HostSpec],

@@ -16,7 +16,8 @@ use super::mirrors::are_independent;
 pub(crate) const MIN_PORT: u16 = 1024;
 /// LIMIT: maximum number of hosts in a layout.
 pub(crate) const MAX_HOSTS: usize = 1000;
-/// LIMIT: maximum number of instances, because a new generation gets its whole catalog in one record.
+/// LIMIT: maximum number of instances, because a new generation gets its whole catalog in one
+/// record.
 pub const MAX_INSTANCES: usize = 2560;
 
 impl Layout {

@@ -120,8 +120,8 @@ impl Detector {
         self.next_due = self.deadline();
     }
 
-    /// Returns when [`Detector::step`] must be called next, with [`DetectorInput::Tick`] if nothing else
-    /// happens.
+    /// Returns when [`Detector::step`] must be called next, with [`DetectorInput::Tick`] if nothing
+    /// else happens.
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
         self.timers.next().map(|due| due.plus(self.suspended))
@@ -188,8 +188,8 @@ impl Detector {
         earlier_by(self.now, self.suspended)
     }
 
-    /// Stops the awake clock for as long as this step comes late. The coordinator was then suspended
-    /// or busy, and could not hear any answer.
+    /// Stops the awake clock for as long as this step comes late. The coordinator was then
+    /// suspended or busy, and could not hear any answer.
     fn detect_own_stall(&mut self) {
         let delay = self.next_due.map_or(Duration::ZERO, |due| self.now.since(due));
 

@@ -234,8 +234,8 @@ impl InstanceMonitor {
         self.last_heartbeat.map(|heartbeat| heartbeat.incarnation)
     }
 
-    /// Returns whether the silence before an answer was so long that the instance's machine may have
-    /// been paused.
+    /// Returns whether the silence before an answer was so long that the instance's machine may
+    /// have been paused.
     fn may_have_been_paused(&self, now: Micros, options: &DetectOptions) -> bool {
         match self.last_heard {
             Some(heard) => now.since(heard) >= options.interval() + options.disk_timeout() / 2,
@@ -342,8 +342,8 @@ impl InstanceMonitor {
         self.refused = Some(Suspicion { counter: self.last_counter, since });
     }
 
-    /// Returns whether another attempt right after a refusal could settle the instance's health. One
-    /// that was never heard may still be starting, and is asked at the usual interval.
+    /// Returns whether another attempt right after a refusal could settle the instance's health.
+    /// One that was never heard may still be starting, and is asked at the usual interval.
     pub(super) fn should_retry_refusal(&self, options: &DetectOptions) -> bool {
         self.last_heard.is_some() && !self.has_enough_refusals(options) && !self.health.is_dead()
     }
@@ -437,7 +437,8 @@ impl InstanceMonitor {
             || self.overdue_write(options).is_some()
     }
 
-    /// Returns [`Health::Dead`] if the instance answers, but its heartbeats show that it cannot work.
+    /// Returns [`Health::Dead`] if the instance answers, but its heartbeats show that it cannot
+    /// work.
     fn failure_in_heartbeats(
         &self,
         now: Micros,
