@@ -12,7 +12,7 @@ pub(crate) struct MapRequest {
     pub(crate) expected: Option<u64>,
     pub(crate) map: PartitionMap,
     /// Receives the catalog's decision. It is dropped when the coordinator's epoch ends.
-    pub(crate) answer: oneshot::Sender<Result<(), String>>,
+    pub(crate) answer: oneshot::Sender<Result<(), PartitionMapError>>,
 }
 
 /// Why a new partition map is not known to be recorded.
@@ -52,10 +52,6 @@ impl PartitionMapWriter {
         let (answer, decided) = oneshot::channel();
         (self.0)(MapRequest { expected, map, answer });
 
-        match decided.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(reason)) => Err(PartitionMapError::Failed { reason }),
-            Err(_) => Err(PartitionMapError::EpochEnded),
-        }
+        decided.await.unwrap_or(Err(PartitionMapError::EpochEnded))
     }
 }

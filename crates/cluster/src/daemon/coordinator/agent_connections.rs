@@ -1,7 +1,11 @@
 //! The coordinator's connections to the agents of its hosts.
 //!
-//! There is one connection to each agent at a time, at the first address that answers. Reports of
-//! an agent, and the closing of its connection, are passed on at once.
+//! One task for each agent keeps a connection to the first of its addresses that answers. On that
+//! connection it does three things at once: it watches the agent's status, sends the coordinator's
+//! requests, and forwards events for the agent's log.
+//!
+//! The agent answers a watch request as soon as one of its instances changes. That is how the
+//! coordinator learns of a crashed primary without waiting for missed heartbeats.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,14 +18,14 @@ use tokio::sync::mpsc::{
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::event_loop::LoopEvent;
+use super::events::{EventSender, LoopEvent};
 use crate::agent::{AgentRequest, AgentResponse};
 use crate::client::agent_rpc::AgentTarget;
 use crate::coordinator::Input;
 
 /// Time until an unreachable agent is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Time limit of an answer. An agent answers a watch request every second, so a silent one is gone.
+/// Time limit of an answer. An agent answers a watch request at least once a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two requests for the state of a host's certificate files.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,7 +35,7 @@ const MAX_WAITING_EVENTS: usize = 256;
 /// The connections to all agents. They close when this is dropped.
 pub(super) struct AgentConnections {
     cluster: RpcClient,
-    events: UnboundedSender<LoopEvent>,
+    events: EventSender,
     connections: BTreeMap<String, AgentConnection>,
 }
 
@@ -49,7 +53,7 @@ impl Drop for AgentConnection {
 }
 
 impl AgentConnections {
-    pub(super) fn new(client: &RpcClient, events: UnboundedSender<LoopEvent>) -> Self {
+    pub(super) fn new(client: &RpcClient, events: EventSender) -> Self {
         // An agent learns of a new generation from the orders of its coordinator.
         let cluster = client.for_cluster(client.id().any_generation());
         Self { cluster, events, connections: BTreeMap::new() }
@@ -66,20 +70,25 @@ impl AgentConnections {
             if self.connections.remove(&host).is_some() {
                 // Otherwise the coordinator would wait for ever for answers on the old connection.
                 let lost = Input::AgentConnection { host: host.clone(), connected: false };
-                drop(self.events.send(LoopEvent::Coordinator(lost)));
+                self.events.send_input(lost);
             }
 
-            let (requests, queue) = unbounded_channel();
-            let (log_lines, lines) = channel(MAX_WAITING_EVENTS);
-            let connection_task = ConnectionTask {
-                host: host.clone(),
-                addresses: addresses.clone(),
-                cluster: self.cluster.clone(),
-                events: self.events.clone(),
-            };
-            let task = tokio::spawn(connection_task.run(queue, lines)).abort_handle();
-            self.connections.insert(host, AgentConnection { addresses, requests, log_lines, task });
+            let connection = self.connect(&host, addresses);
+            self.connections.insert(host, connection);
         }
+    }
+
+    fn connect(&self, host: &str, addresses: Vec<String>) -> AgentConnection {
+        let (requests, request_queue) = unbounded_channel();
+        let (log_lines, line_queue) = channel(MAX_WAITING_EVENTS);
+        let task = ConnectionTask {
+            host: host.to_owned(),
+            agent: AgentTarget::of_host(&self.cluster, host, &addresses),
+            events: self.events.clone(),
+        };
+
+        let task = tokio::spawn(task.run(request_queue, line_queue)).abort_handle();
+        AgentConnection { addresses, requests, log_lines, task }
     }
 
     /// Closes all connections.
@@ -105,50 +114,77 @@ impl AgentConnections {
     }
 }
 
+/// The task that keeps one agent connected.
 struct ConnectionTask {
     host: String,
-    addresses: Vec<String>,
-    cluster: RpcClient,
-    events: UnboundedSender<LoopEvent>,
+    agent: AgentTarget,
+    events: EventSender,
 }
 
 impl ConnectionTask {
     async fn run(self, mut requests: UnboundedReceiver<AgentRequest>, mut lines: Receiver<String>) {
-        let agent = AgentTarget::of_host(&self.cluster, &self.host, &self.addresses);
         loop {
-            match agent.connect().await {
-                Ok(connection) => {
-                    // Requests that were meant for an earlier connection are discarded, because the
-                    // coordinator repeats them.
-                    while requests.try_recv().is_ok() {}
-
-                    self.send_event(Input::AgentConnection {
-                        host: self.host.clone(),
-                        connected: true,
-                    });
-
-                    let reason = tokio::select! {
-                        error = self.serve(&connection, &mut requests) => error,
-                        Err(error) = self.forward_events(&connection, &mut lines) => error,
-                    };
-                    tracing::info!(host = %self.host, why = %reason, "lost the connection to an \
-                                                                      agent; reconnecting");
-                    self.send_event(Input::AgentConnection {
-                        host: self.host.clone(),
-                        connected: false,
-                    });
-                }
-                Err(reason) => {
-                    tracing::debug!(host = %self.host, why = %reason, "an agent cannot be reached");
+            match self.agent.connect().await {
+                Ok(connection) => self.serve(&connection, &mut requests, &mut lines).await,
+                Err(error) => {
+                    tracing::debug!(host = %self.host, why = %error, "an agent cannot be reached");
                 }
             }
-
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Sends events to the agent, and asks for its certificate in between.
-    async fn forward_events(
+    /// Uses a connection until it fails.
+    async fn serve(
+        &self,
+        connection: &RpcConnection,
+        requests: &mut UnboundedReceiver<AgentRequest>,
+        lines: &mut Receiver<String>,
+    ) {
+        // Requests that were meant for an earlier connection are discarded, because the coordinator
+        // repeats them.
+        while requests.try_recv().is_ok() {}
+        self.report_connection(true);
+
+        let error = tokio::select! {
+            Err(error) = self.watch_status(connection) => error,
+            Err(error) = self.send_requests(connection, requests) => error,
+            Err(error) = self.forward_log_lines(connection, lines) => error,
+        };
+        tracing::info!(
+            host = %self.host, why = %error,
+            "lost the connection to an agent; reconnecting"
+        );
+        self.report_connection(false);
+    }
+
+    /// Keeps one request waiting for the next change of the agent's status.
+    async fn watch_status(&self, connection: &RpcConnection) -> Result<Infallible, RpcError> {
+        let mut known_revision = None;
+        loop {
+            let response = call(connection, AgentRequest::Watch { known_revision }).await?;
+            if let AgentResponse::Status { revision, .. } = &response {
+                known_revision = Some(*revision);
+            }
+            self.report_response(response);
+        }
+    }
+
+    /// Sends the coordinator's requests, one at a time.
+    async fn send_requests(
+        &self,
+        connection: &RpcConnection,
+        requests: &mut UnboundedReceiver<AgentRequest>,
+    ) -> Result<Infallible, RpcError> {
+        while let Some(request) = requests.recv().await {
+            self.report_response(call(connection, request).await?);
+        }
+        Err(RpcError::Cancelled { reason: "the coordinator has no more requests" })
+    }
+
+    /// Sends lines for the agent's log. While there are none, it asks for the state of the host's
+    /// certificate files.
+    async fn forward_log_lines(
         &self,
         connection: &RpcConnection,
         lines: &mut Receiver<String>,
@@ -156,59 +192,32 @@ impl ConnectionTask {
         let mut request = AgentRequest::Certificate;
         loop {
             if let AgentResponse::Certificate(Some(report)) = connection.call(&request).await? {
-                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), report)));
+                self.events.send(LoopEvent::Certificate { host: self.host.clone(), report });
             }
 
             request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {
                 Ok(Some(text)) => AgentRequest::LogEvent { text },
                 Ok(None) => return Ok(()),
-                Err(_) => AgentRequest::Certificate,
+                Err(_elapsed) => AgentRequest::Certificate,
             };
         }
     }
 
-    fn send_event(&self, event: Input) {
-        // If the queue is closed, the process is exiting.
-        drop(self.events.send(LoopEvent::Coordinator(event)));
+    fn report_connection(&self, connected: bool) {
+        self.events.send_input(Input::AgentConnection { host: self.host.clone(), connected });
     }
 
-    /// Watches the agent and sends requests until the connection closes.
-    async fn serve(
-        &self,
-        connection: &RpcConnection,
-        requests: &mut UnboundedReceiver<AgentRequest>,
-    ) -> RpcError {
-        let call = async |request| {
-            let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-            response.unwrap_or(Err(RpcError::Timeout { limit: RESPONSE_TIMEOUT }))
-        };
-        let report =
-            |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
-
-        let watching = async {
-            let mut known_revision = None;
-            loop {
-                let response = call(AgentRequest::Watch { known_revision }).await?;
-                if let AgentResponse::Status { revision, .. } = &response {
-                    known_revision = Some(*revision);
-                }
-                report(response);
-            }
-        };
-
-        let asking = async {
-            while let Some(request) = requests.recv().await {
-                report(call(request).await?);
-            }
-            Err(RpcError::Cancelled { reason: "the coordinator has no more requests" })
-        };
-
-        let Err(error): Result<Infallible, _> = tokio::select! {
-            result = watching => result,
-            result = asking => result,
-        };
-        error
+    fn report_response(&self, response: AgentResponse) {
+        self.events.send_input(Input::AgentResponse { host: self.host.clone(), response });
     }
+}
+
+async fn call(
+    connection: &RpcConnection,
+    request: AgentRequest,
+) -> Result<AgentResponse, RpcError> {
+    let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
+    response.unwrap_or(Err(RpcError::Timeout { limit: RESPONSE_TIMEOUT }))
 }
 
 #[cfg(test)]
@@ -218,7 +227,8 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_is_replaced_for_a_new_address_is_reported_as_lost() {
         let (events, mut queue) = unbounded_channel();
-        let mut connections = AgentConnections::new(&RpcClient::new(None), events);
+        let mut connections =
+            AgentConnections::new(&RpcClient::new(None), EventSender::new(events));
         for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
             connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
         }

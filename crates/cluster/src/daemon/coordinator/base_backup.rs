@@ -1,9 +1,10 @@
 //! Base backups of the catalog.
 //!
 //! Under load the catalog records durable floors every second, so the start of its log is soon
-//! recycled. A new standby then fetches the state first. Only a standby without any log does that:
-//! one with a log may hold changes that its coordinator lacks.
+//! recycled. A new standby must then fetch the state before it can follow. Only a standby without
+//! any log does that, because one with a log may hold changes that its coordinator lacks.
 
+use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,13 @@ use outrigger_wal::{FileId, Lsn};
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
 
-/// Time between two looks at a standby that has no log.
+/// Time between two checks of a standby that has no log.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the coordinator may refuse a base backup, or be unreachable.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the addresses of the coordinator once it has told this empty standby to fetch the state.
+/// Never returns for a replica that has a log.
 pub(super) async fn needed_from(replica: &Replica) -> Vec<String> {
     loop {
         let status = replica.status();
@@ -64,8 +66,11 @@ pub(super) fn settle_interrupted(dir: &Path) -> Result<(), Error> {
 }
 
 fn open_store(dir: &Path) -> Result<Arc<dyn StateStore>, StoreError> {
-    let failed = |cause| StoreError::Other { cause };
-    create_dir(dir).map_err(|error| failed(error.to_string()))?;
-    let catalog = Catalog::open(Box::new(FileSlots::new(dir, "catalog")), Rules::all());
-    Ok(Arc::new(catalog.map_err(|error| failed(error.to_string()))?))
+    create_dir(dir).map_err(store_error)?;
+    let slots = Box::new(FileSlots::new(dir, "catalog"));
+    Ok(Arc::new(Catalog::open(slots, Rules::all()).map_err(store_error)?))
+}
+
+fn store_error(cause: impl Display) -> StoreError {
+    StoreError::Other { cause: cause.to_string() }
 }

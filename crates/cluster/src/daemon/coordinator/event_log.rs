@@ -1,6 +1,8 @@
 //! What a coordinator process tells administrators: events, incidents, and why it does not serve.
 //!
-//! [`Journal`] finds the events. Each goes to this log, the history, and the agents concerned.
+//! [`Journal`] finds most events by comparing each state of the cluster with the one before. This
+//! module adds the two that concern the process itself: its activation, and the failure of its
+//! disk. The event loop sends each event to the process's log, the history and the agents concerned.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,9 +12,10 @@ use outrigger_node::internals::HANG_LIMIT;
 use outrigger_wal::{InstanceId, Micros, Shortage};
 
 use crate::admin::{
-    CertificateReport, ClusterState, Diagnostics, Incident, Journal, Notice, Subject,
+    CertificateReport, ClusterState, Diagnostics, Incident, InstanceState, Journal, Notice, Subject,
 };
 use crate::catalog::CatalogState;
+use crate::catalog::tables::Dbid;
 use crate::coordinator::CATALOG;
 
 pub(super) struct EventLog {
@@ -24,10 +27,12 @@ pub(super) struct EventLog {
     pub(super) is_below_floor: bool,
     /// The administrator who has asked this standby to become the coordinator.
     pub(super) activated_by: Option<String>,
+    /// What the agent of each host has last reported about its certificate files.
     pub(super) certificates: BTreeMap<String, CertificateReport>,
     /// The newest known configuration of the catalog.
     config: Option<ShardConfig>,
-    /// The coordinator that this process has replaced, until that is reported.
+    /// The last other process that was the coordinator. It is cleared once the activation of this
+    /// process has been reported.
     replaced: Option<InstanceId>,
     /// Set while this process's disk accepts no writes.
     disk_failure: Option<Incident>,
@@ -50,6 +55,7 @@ impl EventLog {
         }
     }
 
+    /// Records a configuration of the catalog, unless a newer one is known.
     pub(super) fn set_config(&mut self, config: Option<&ShardConfig>) {
         let Some(config) = config else { return };
         if self.config.as_ref().is_some_and(|known| known.version >= config.version) {
@@ -81,6 +87,7 @@ impl EventLog {
         });
     }
 
+    /// Returns whether an event is being held back until its cause is known.
     pub(super) const fn has_pending(&self) -> bool {
         self.journal.has_pending()
     }
@@ -105,7 +112,7 @@ impl EventLog {
     /// Reports that this process's disk has failed or recovered. All agents get the event, because
     /// this host's own logs may lie on the same disk.
     fn take_disk_change(&mut self, state: &ClusterState) -> Option<Notice> {
-        let own = state.instances.iter().find(|instance| instance.row.instance == self.own)?;
+        let own = find_instance(state, self.own)?;
         let has_failed = self.disk_failure.is_some();
         if self.is_disk_failure_reported == has_failed {
             return None;
@@ -118,21 +125,19 @@ impl EventLog {
             None => "accepts writes again".to_owned(),
         };
         let text = format!("the disk of the coordinator, {}, {change}", own.label());
-        let hosts = state.hosts.iter().map(|entry| entry.host.name.clone()).collect();
-        Some(Notice { dbid: own.dbid, hosts, text })
+        Some(Notice { dbid: own.dbid, hosts: all_hosts(state), text })
     }
 
+    /// Reports, once, that this process has replaced another coordinator.
     fn take_activation(&mut self, state: &ClusterState) -> Option<Notice> {
         let is_primary = self.config.as_ref()?.primary == self.own;
-        let row = |id| state.instances.iter().find(|instance| instance.row.instance == id);
         let administrator = self.activated_by.take();
         if !is_primary {
             return None;
         }
 
-        let replaced = self.replaced.take()?;
-        let old = row(replaced)?;
-        let new = row(self.own)?;
+        let old = find_instance(state, self.replaced.take()?)?;
+        let new = find_instance(state, self.own)?;
 
         let cause = match administrator {
             Some(name) => format!("{name} asked for it"),
@@ -143,8 +148,7 @@ impl EventLog {
             new.label(),
             old.label()
         );
-        let hosts = state.hosts.iter().map(|entry| entry.host.name.clone()).collect();
-        Some(Notice { dbid: new.dbid, hosts, text })
+        Some(Notice { dbid: new.dbid, hosts: all_hosts(state), text })
     }
 
     /// Records why the standby cannot continue from its log.
@@ -156,7 +160,7 @@ impl EventLog {
         }
     }
 
-    /// Returns the incidents. The history fills in what the journal has not seen.
+    /// Returns what is wrong in the cluster, since when, and why.
     pub(super) fn diagnostics(
         &self,
         catalog: &CatalogState,
@@ -164,23 +168,11 @@ impl EventLog {
     ) -> Diagnostics {
         let mut incidents = self.journal.incidents();
         for (subject, incident) in &mut incidents {
-            let Subject::Instance(dbid) = subject else { continue };
-            let is_out = catalog.instances.get(dbid).is_some_and(|row| {
-                let config =
-                    catalog.shards.get(&row.shard).and_then(|entry| entry.register.config());
-                config.is_some_and(|config| config.is_excluded(row.instance))
-            });
-            if !is_out {
-                continue;
+            if let Subject::Instance(dbid) = subject
+                && is_excluded(catalog, *dbid)
+            {
+                complete_from_history(incident, catalog, *dbid);
             }
-            let Some(last) = catalog.history.iter().rfind(|entry| entry.dbid == Some(*dbid)) else {
-                continue;
-            };
-
-            if incident.is_inherited {
-                incident.since_seconds = Duration::from_micros(last.at).as_secs();
-            }
-            incident.cause.get_or_insert_with(|| last.description.clone());
         }
 
         if let Some(incident) = &self.disk_failure {
@@ -194,10 +186,9 @@ impl EventLog {
 
     /// Returns why this process does not serve, and what helps.
     pub(super) fn why_not_serving(&self) -> String {
-        let config = self.config.as_ref();
-        let addresses = config.filter(|config| config.primary != self.own).and_then(|config| {
-            let address = |id| config.replica(id)?.addresses.first();
-            address(config.primary).zip(address(self.own))
+        let as_standby = self.config.as_ref().filter(|config| config.primary != self.own);
+        let addresses = as_standby.and_then(|config| {
+            first_address(config, config.primary).zip(first_address(config, self.own))
         });
 
         match addresses {
@@ -215,6 +206,36 @@ impl EventLog {
             None => "it does not serve before a majority of the agents has answered it".to_owned(),
         }
     }
+}
+
+fn find_instance(state: &ClusterState, id: InstanceId) -> Option<&InstanceState> {
+    state.instances.iter().find(|instance| instance.row.instance == id)
+}
+
+fn all_hosts(state: &ClusterState) -> Vec<String> {
+    state.hosts.iter().map(|entry| entry.host.name.clone()).collect()
+}
+
+/// Returns whether the configuration of its shard excludes this instance.
+fn is_excluded(catalog: &CatalogState, dbid: Dbid) -> bool {
+    let Some(row) = catalog.instances.get(&dbid) else { return false };
+    let config = catalog.shards.get(&row.shard).and_then(|entry| entry.register.config());
+    config.is_some_and(|config| config.is_excluded(row.instance))
+}
+
+/// Fills in what the journal has not seen from the instance's last entry in the history. An incident
+/// may have begun under an earlier coordinator, and the journal is kept only in memory.
+fn complete_from_history(incident: &mut Incident, catalog: &CatalogState, dbid: Dbid) {
+    let Some(last) = catalog.history.iter().rfind(|entry| entry.dbid == Some(dbid)) else { return };
+    if incident.is_inherited {
+        incident.since_seconds = Duration::from_micros(last.at).as_secs();
+    }
+    incident.cause.get_or_insert_with(|| last.description.clone());
+}
+
+/// Returns the address under which administrators are shown a replica.
+pub(super) fn first_address(config: &ShardConfig, instance: InstanceId) -> Option<&str> {
+    config.replica(instance)?.addresses.first().map(String::as_str)
 }
 
 /// Returns the time of the wall clock, or zero if that is set before 1970.

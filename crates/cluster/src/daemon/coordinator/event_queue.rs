@@ -17,8 +17,10 @@ pub(super) struct EventQueue<T> {
     started: Instant,
 }
 
+/// The events that were waiting at one moment.
 pub(super) struct Batch<T> {
     pub(super) events: Vec<T>,
+    /// The time since the queue was created.
     pub(super) now: Micros,
 }
 
@@ -40,6 +42,7 @@ impl<T> EventQueue<T> {
         let mut events = Vec::new();
         tokio::select! {
             biased;
+            // A closed queue yields 0 at once, and must leave the deadline to end the wait.
             1.. = self.receiver.recv_many(&mut events, usize::MAX) => {}
             () = sleep_until(self.started + Duration::from_micros(deadline.0)) => {}
         }

@@ -17,7 +17,7 @@ use crate::service::routing_table::RoutingTable;
 /// Pause after the catalog has refused a map.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Records new shards in the map, until no more tables can come.
+/// Records new shards in the map, until the coordinator exits.
 pub(super) async fn keep_complete(
     mut tables: watch::Receiver<Arc<RoutingTable>>,
     writer: PartitionMapWriter,
@@ -39,7 +39,8 @@ pub(super) async fn keep_complete(
 /// Returns the map that is due. The shards of an expansion are listed together, once all are in sync.
 fn next_map(table: &RoutingTable) -> Option<PartitionMap> {
     let conditions = table.move_conditions.as_ref()?;
-    if !table.has_embedders_program || !conditions.is_layout_complete || conditions.is_cancelled {
+    let may_add_shards = conditions.is_layout_complete && !conditions.is_cancelled;
+    if !table.has_embedders_program || !may_add_shards {
         return None;
     }
 
