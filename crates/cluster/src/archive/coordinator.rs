@@ -1,8 +1,14 @@
-//! The coordinator's part of the archive: it surveys the instances, records the distribution of the
-//! rows, verifies the objects, and creates restore points.
+//! The coordinator's part of the archive.
 //!
-//! No failover waits for any of this. Only an expansion does: its rows move once the archive knows
-//! that they may.
+//! While this process is the coordinator and the catalog has archive settings, four tasks run:
+//!
+//! - one [surveys](super::survey) the instances, which also brings them the settings;
+//! - one [records the layout](super::layout_recorder) that each survey has found;
+//! - one [verifies](super::verification) the archived objects;
+//! - on a [second site](super::second_site), one follows the expansions of the source.
+//!
+//! They start anew when the epoch or the settings change. No failover waits for any of them. Only an
+//! expansion does: its rows move once the archive knows that they may.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -14,27 +20,28 @@ use outrigger_archive::internals::{
 };
 use outrigger_archive::{ArchiveError, Failure, Location, Target, Time};
 use outrigger_net::internals::rpc::{self, RpcClient};
-use outrigger_wal::{ClusterId, ShardId};
+use outrigger_wal::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::instance::Order;
+use super::layout_recorder::LayoutRecorder;
 use super::relay::RelayServer;
-use super::settings::{ArchiveReport, ArchiveSettings, OPEN_ENDED};
+use super::settings::{ArchiveReport, ArchiveSettings, FollowSettings};
 use super::survey::{Survey, Surveyor, layout};
 use super::verification::Verifier;
 use crate::admin::ArchiveRequest;
 use crate::catalog::{Catalog, CatalogState, Change};
 use crate::config::settings::{self, RESTORED_EPOCH, RESTORED_SHARDS};
 
+/// The longest time between two surveys.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval of the first surveys, for which a command waits.
+/// The first surveys follow each other faster, because the command that has changed the settings
+/// waits for their result.
 const START_INTERVAL: Duration = Duration::from_millis(100);
 const START_ROUNDS: u32 = 30;
-/// How often a cut is recorded while no rows move.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for the cut of a restore point, and again for its uploads.
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -45,28 +52,69 @@ type Submit = Arc<dyn Fn(Change) + Send + Sync>;
 pub(crate) struct ClusterArchive {
     client: RpcClient,
     submit: Submit,
-    running: Option<(Arc<Term>, AbortHandle)>,
+    running: Option<Running>,
 }
 
-/// The work under one coordinator epoch and one value of the settings.
-struct Term {
-    client: RpcClient,
+struct Running {
+    tasks: Arc<ArchiveTasks>,
+    handle: AbortHandle,
+}
+
+impl Running {
+    fn stop(self) {
+        self.handle.abort();
+
+        // Reads run on threads of their own, which the abort does not reach.
+        if let Some(reader) = self.tasks.reader.get() {
+            reader.interrupt();
+        }
+    }
+}
+
+/// What the tasks share during one coordinator epoch and one value of the settings.
+pub(super) struct ArchiveTasks {
+    pub(super) client: RpcClient,
     submit: Submit,
-    catalog: Arc<Catalog>,
-    cluster: ClusterId,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) cluster: ClusterId,
     /// The coordinator's epoch, as [`ClusterArchive::move_epoch`] counts it.
-    epoch: u64,
-    encoded: Bytes,
-    settings: ArchiveSettings,
-    report: Mutex<ArchiveReport>,
+    pub(super) epoch: u64,
+    pub(super) settings: ArchiveSettings,
+    /// The settings as the catalog stores them, to notice a change.
+    encoded_settings: Bytes,
+    pub(super) report: Mutex<ArchiveReport>,
     /// The number of shards to which the archive lets rows move; `None` until it knows the layout.
-    recorded_shards: Mutex<Option<usize>>,
+    pub(super) recorded_shards: Mutex<Option<usize>>,
     /// The handle for verification and commands, whose long reads must not delay the layout.
     reader: OnceLock<Archive>,
     verifier: Verifier,
     relay: RelayServer,
-    /// Has a receiver for each restore point that waits for its cut.
-    cuts: watch::Sender<()>,
+    /// Only counts: each restore point that waits for its cut holds a receiver.
+    waiting_points: watch::Sender<()>,
+}
+
+/// The epoch and the settings under which the tasks should run.
+struct Assignment {
+    epoch: u64,
+    encoded_settings: Bytes,
+}
+
+impl Assignment {
+    /// Returns `None` if no tasks should run.
+    fn of(state: &CatalogState, cluster: ClusterId, serving_epoch: Option<u64>) -> Option<Self> {
+        // The catalog of a copied cluster names the archive of its original until it records its
+        // own id.
+        if state.cluster != Some(cluster) {
+            return None;
+        }
+
+        let epoch = ClusterArchive::move_epoch(state, serving_epoch?);
+        Some(Self { epoch, encoded_settings: state.archive_settings.clone()? })
+    }
+
+    fn is_that_of(&self, tasks: &ArchiveTasks) -> bool {
+        self.epoch == tasks.epoch && self.encoded_settings == tasks.encoded_settings
+    }
 }
 
 impl ClusterArchive {
@@ -86,32 +134,24 @@ impl ClusterArchive {
         cluster: ClusterId,
         epoch: Option<u64>,
     ) {
-        let (encoded, epoch) = catalog.read(|state| {
-            // The catalog of a copy has the archive of its original until it records its own id.
-            let epoch = match epoch {
-                Some(epoch) if state.cluster == Some(cluster) => {
-                    Some(Self::move_epoch(state, epoch))
-                }
-                _ => None,
-            };
-            (state.archive_settings.clone(), epoch)
-        });
-
-        if let Some((term, task)) = self.running.take_if(|(term, _)| {
-            Some(term.epoch) != epoch || Some(&term.encoded) != encoded.as_ref()
-        }) {
-            task.abort();
-            if let Some(reader) = term.reader.get() {
-                reader.interrupt();
-            }
-        }
-
-        if self.running.is_some() {
+        let wanted = catalog.read(|state| Assignment::of(state, cluster, epoch));
+        if let (Some(wanted), Some(tasks)) = (&wanted, self.tasks())
+            && wanted.is_that_of(tasks)
+        {
             return;
         }
-        let Some(encoded) = encoded else { return };
-        let Some(epoch) = epoch else { return };
-        let settings = match ArchiveSettings::decode(&encoded) {
+
+        if let Some(running) = self.running.take() {
+            running.stop();
+        }
+        if let Some(wanted) = wanted {
+            self.start(catalog, cluster, wanted);
+        }
+    }
+
+    fn start(&mut self, catalog: &Arc<Catalog>, cluster: ClusterId, assignment: Assignment) {
+        let Assignment { epoch, encoded_settings } = assignment;
+        let settings = match ArchiveSettings::decode(&encoded_settings) {
             Ok(settings) => settings,
             Err(error) => {
                 outrigger_net::limited!(tracing::warn!(
@@ -129,47 +169,50 @@ impl ClusterArchive {
             ..ArchiveReport::default()
         });
 
-        let term = Arc::new(Term {
+        let tasks = Arc::new(ArchiveTasks {
             client: self.client.clone(),
             submit: Arc::clone(&self.submit),
             catalog: Arc::clone(catalog),
             cluster,
             epoch,
-            encoded,
             settings,
+            encoded_settings,
             report,
             recorded_shards: Mutex::default(),
             reader: OnceLock::new(),
             verifier: Verifier::default(),
             relay: RelayServer::default(),
-            cuts: watch::Sender::default(),
+            waiting_points: watch::Sender::default(),
         });
-        self.running = Some((Arc::clone(&term), tokio::spawn(term.run()).abort_handle()));
+        let handle = tokio::spawn(Arc::clone(&tasks).run()).abort_handle();
+        self.running = Some(Running { tasks, handle });
     }
 
-    fn term(&self) -> Option<&Arc<Term>> {
-        self.running.as_ref().map(|(term, _)| term)
+    fn tasks(&self) -> Option<&Arc<ArchiveTasks>> {
+        self.running.as_ref().map(|running| &running.tasks)
     }
 
     /// Returns whether the service may create a partition map, or begin to move rows.
     pub(crate) fn permits_new_map(&self, state: &CatalogState) -> bool {
         if state.partition_map.is_none() {
+            // A restored cluster gets the map of its archive, not a new one.
             return settings::mark(state, RESTORED_SHARDS) == 0;
         }
-        let Some(encoded) = &state.archive_settings else { return true };
 
-        let Some(term) = self.term() else { return false };
-        term.encoded == *encoded && *term.recorded_shards.lock() == Some(state.shards.len())
+        let Some(encoded) = &state.archive_settings else { return true };
+        let Some(tasks) = self.tasks() else { return false };
+        tasks.encoded_settings == *encoded
+            && *tasks.recorded_shards.lock() == Some(state.shards.len())
     }
 
     /// Returns whether further moves of rows should wait for a restore point. Its cut needs a
     /// survey during which the partition map does not change, and steady moves could prevent that.
     pub(crate) fn awaits_cut(&self) -> bool {
-        self.term().is_some_and(|term| term.cuts.receiver_count() > 0)
+        self.tasks().is_some_and(|tasks| tasks.waiting_points.receiver_count() > 0)
     }
 
     pub(crate) fn is_following(&self) -> bool {
-        self.term().is_some_and(|term| term.settings.follow.is_some())
+        self.tasks().is_some_and(|tasks| tasks.settings.follow.is_some())
     }
 
     /// Reads from the archive at `location` how active the source of this second site is.
@@ -177,7 +220,7 @@ impl ClusterArchive {
         &self,
         location: Location,
     ) -> Option<impl Future<Output = Result<SourceActivity, ArchiveError>> + use<>> {
-        let Term { settings, catalog, .. } = &**self.term()?;
+        let ArchiveTasks { settings, catalog, .. } = &**self.tasks()?;
         let follow = settings.follow.clone()?;
         let shards = catalog.read(|state| state.shards.len());
 
@@ -192,8 +235,8 @@ impl ClusterArchive {
 
     /// Returns the encoded [`ArchiveReport`], or `None` without settings.
     pub(crate) fn report(&self) -> Option<Bytes> {
-        let term = self.term()?;
-        match rpc::encode(&term.report()) {
+        let tasks = self.tasks()?;
+        match rpc::encode(&tasks.report()) {
             Ok(encoded) => Some(encoded),
             Err(error) => {
                 outrigger_net::limited!(tracing::warn!(
@@ -210,13 +253,15 @@ impl ClusterArchive {
         &self,
         request: ArchiveRequest,
     ) -> Option<impl Future<Output = Result<Bytes, ArchiveError>> + use<>> {
-        let term = Arc::clone(self.term().filter(|term| term.settings.location.is_some())?);
+        let tasks = Arc::clone(self.tasks().filter(|tasks| tasks.settings.location.is_some())?);
         Some(async move {
-            let shared = Arc::clone(&term);
+            let shared = Arc::clone(&tasks);
             let is_change = matches!(request, ArchiveRequest::Change(_));
             let answer = detached(move || shared.relay.serve(&shared.reader()?, request)).await?;
+
+            // The command that follows should see the effect of this change in the report.
             if is_change {
-                term.verifier.recheck().await;
+                tasks.verifier.recheck().await;
             }
             Ok(answer)
         })
@@ -227,19 +272,19 @@ impl ClusterArchive {
         &self,
         name: String,
     ) -> Option<impl Future<Output = Result<Time, ArchiveError>> + use<>> {
-        let term = Arc::clone(self.term()?);
-        let location = term.settings.location.clone()?;
+        let tasks = Arc::clone(self.tasks()?);
+        let location = tasks.settings.location.clone()?;
         Some(async move {
             Target::check_name(&name)?;
-            term.verifier.recheck().await;
+            tasks.verifier.recheck().await;
 
             let cause =
                 "a content has no primary, or no snapshot in the archive; see `outrigger state -e`";
-            let point = timeout(POINT_TIMEOUT, term.cut(name))
+            let point = timeout(POINT_TIMEOUT, tasks.wait_for_cut(name))
                 .await
                 .map_err(|_elapsed| ArchiveError::NotRestorable(cause.to_owned()))?;
 
-            let cluster = term.cluster;
+            let cluster = tasks.cluster;
             let time = point.cut.began;
             detached(move || {
                 Archive::open(&location)?.create_point(cluster, &point, POINT_TIMEOUT)
@@ -250,13 +295,13 @@ impl ClusterArchive {
     }
 }
 
-impl Term {
+impl ArchiveTasks {
     async fn run(self: Arc<Self>) {
         let (surveys, latest) = watch::channel(Survey::default());
         tokio::join!(
             self.keep_surveying(surveys),
             self.keep_following(latest.clone()),
-            self.keep_recording(latest),
+            LayoutRecorder::new(&self).run(latest),
             self.keep_verifying()
         );
     }
@@ -266,6 +311,7 @@ impl Term {
         ArchiveReport { now: Time::now(), verification, ..self.report.lock().clone() }
     }
 
+    /// Returns the handle for reads. The first call opens it, and may block.
     fn reader(&self) -> Result<Archive, ArchiveError> {
         let location = self.settings.location.as_ref().ok_or(ArchiveError::NoArchive)?;
         if let Some(archive) = self.reader.get() {
@@ -277,23 +323,37 @@ impl Term {
     }
 
     async fn keep_verifying(self: &Arc<Self>) {
-        let Self { verifier, cluster, settings, .. } = &**self;
-        let interval = settings.options.interval;
-        let expected = || self.report.lock().layout_shards.iter().map(|shard| shard.0).collect();
-        while settings.location.is_some() {
-            // If the archive cannot be opened, this only tries again, because `keep_recording`
+        if self.settings.location.is_none() {
+            return;
+        }
+
+        let archive = self.wait_until_restorable().await;
+        let options = &self.settings.options;
+        tokio::join!(
+            self.verifier.keep_checking(&archive, self.cluster, options.interval, || {
+                self.expected_shards()
+            }),
+            self.verifier.keep_reading(&archive, self.cluster, options.verify_interval),
+        );
+    }
+
+    /// Returns the archive once it has something to verify.
+    async fn wait_until_restorable(self: &Arc<Self>) -> Archive {
+        loop {
+            // If the archive cannot be opened, this only tries again, because the layout recorder
             // meets the same error and reports it.
-            let term = Arc::clone(self);
+            let tasks = Arc::clone(self);
             if self.report().restorable_until().is_some()
-                && let Ok(archive) = detached(move || term.reader()).await
+                && let Ok(archive) = detached(move || tasks.reader()).await
             {
-                tokio::join!(
-                    verifier.keep_checking(&archive, *cluster, interval, expected),
-                    verifier.keep_reading(&archive, *cluster, settings.options.verify_interval),
-                );
+                return archive;
             }
             sleep(START_INTERVAL).await;
         }
+    }
+
+    fn expected_shards(&self) -> BTreeSet<i32> {
+        self.report.lock().layout_shards.iter().map(|shard| shard.0).collect()
     }
 
     async fn keep_surveying(&self, surveys: watch::Sender<Survey>) {
@@ -302,37 +362,35 @@ impl Term {
         let first_pauses = (0..START_ROUNDS).map(|_| START_INTERVAL);
 
         for pause in first_pauses.chain(std::iter::repeat(interval)) {
-            let is_claimed = self.recorded_shards.lock().is_some();
-            let mut settings = self.settings.clone();
-            let own_layout = self.catalog.read(layout);
-            if let Some(follow) = &mut settings.follow
-                && follow.is_in_transit(&own_layout)
-            {
-                follow.mode = FollowMode::Follow;
-            }
-
-            let order =
-                Order { coordinator_epoch: self.epoch, settings: Some(settings), is_claimed };
-            let survey = surveyor.ask(&self.catalog, &order).await;
+            let survey = surveyor.ask(&self.catalog, &self.settings_order()).await;
             self.report.lock().note_survey(&survey);
             surveys.send_replace(survey);
             sleep(pause).await;
         }
     }
 
-    async fn keep_following(&self, mut latest: watch::Receiver<Survey>) {
+    /// Returns the order that brings the instances their settings.
+    fn settings_order(&self) -> Order {
+        let is_claimed = self.recorded_shards.lock().is_some();
+        let mut settings = self.settings.clone();
+
+        // A second site is not promoted between two layouts, so its instances keep following.
+        let own_layout = self.catalog.read(layout);
+        if let Some(follow) = &mut settings.follow
+            && follow.is_in_transit(&own_layout)
+        {
+            follow.mode = FollowMode::Follow;
+        }
+
+        Order { coordinator_epoch: self.epoch, settings: Some(settings), is_claimed }
+    }
+
+    /// Changes the catalog of a second site as its source expands, or as it is promoted.
+    async fn keep_following(&self, mut surveys: watch::Receiver<Survey>) {
         let Some(follow) = &self.settings.follow else { return };
-        while latest.changed().await.is_ok() {
-            let Survey { layout, shards, .. } = latest.borrow_and_update().clone();
-            let mut change = Ok(None);
-            if follow.is_change_due(&layout, &shards) {
-                let location = follow.location.clone();
-                let source = detached(move || Inventory::read(&Archive::open(&location)?)).await;
-                let may_move = *self.recorded_shards.lock() == Some(shards.len());
-                change = source.and_then(|inventory| {
-                    follow.next_change(&self.settings, &layout, &shards, may_move, &inventory)
-                });
-            }
+        while surveys.changed().await.is_ok() {
+            let survey = surveys.borrow_and_update().clone();
+            let change = self.next_follow_change(follow, &survey).await;
 
             let error = change.as_ref().err();
             Failure::record(&mut self.report.lock().source_failure, "following the source", error);
@@ -345,122 +403,34 @@ impl Term {
         }
     }
 
-    async fn keep_recording(&self, mut latest: watch::Receiver<Survey>) {
-        let mut handle: Option<Archive> = None;
-        // When the open period was recorded, and the fingerprint of its layout.
-        let mut open_period: Option<(Instant, u64)> = None;
-        // The fingerprint of the settled layout, once the shards have uploaded its first cut.
-        let mut uploaded: Option<u64> = None;
-        let mut admitted = BTreeSet::new();
-
-        while latest.changed().await.is_ok() {
-            let mut survey = latest.borrow_and_update().clone();
-            let ready = self.count_ready_shards(&survey);
-            survey.admit_new_shards(ready, &mut admitted);
-
-            let Survey { layout, cut, is_settled, has_archive, .. } = survey;
-            let Some(has_archive) = has_archive else { continue };
-
-            let cluster = self.cluster;
-            let epoch = self.epoch;
-            let fingerprint = layout.fingerprint();
-            let is_current = is_settled
-                && open_period.is_some_and(|(recorded_at, recorded)| {
-                    recorded == fingerprint && recorded_at.elapsed() < REFRESH_INTERVAL
-                });
-            uploaded = uploaded.filter(|uploaded| is_settled && *uploaded == fingerprint);
-
-            if !is_current && let Some(location) = self.settings.location.clone() {
-                let until =
-                    cut.as_ref().map(|cut| if uploaded.is_some() { OPEN_ENDED } else { cut.began });
-                let shards = layout.shards.clone();
-                let known = handle.take();
-                let record = move || {
-                    let archive = match known {
-                        Some(archive) => archive,
-                        None => Archive::open(&location)?,
-                    };
-                    if has_archive {
-                        check_still_owned(&archive, cluster)?;
-                    }
-
-                    archive.record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())?;
-                    Ok(archive)
-                };
-
-                let result = detached(record).await;
-                let mut report = self.report.lock();
-                Failure::record(&mut report.failure, "archiving the layout", result.as_ref().err());
-                let is_open = result.is_ok() && is_settled && until.is_some();
-                open_period = if is_open { Some((Instant::now(), fingerprint)) } else { None };
-
-                let Ok(archive) = result else { continue };
-                handle = Some(archive);
-                if until.is_some() {
-                    report.layout_until = until;
-                    report.layout_shards = shards.into_iter().map(ShardId).collect();
-                }
-            }
-
-            // ORDER: the archive has closed its period before rows may move to new shards, and lists
-            // those of an embedder's program before its clients are shown them.
-            *self.recorded_shards.lock() = Some(ready);
-
-            if uploaded.is_none()
-                && open_period.is_some()
-                && let Some(archive) = &handle
-                && self.upload_first_cut(archive.clone()).await
-            {
-                uploaded = Some(fingerprint);
-                self.report.lock().layout_until = Some(OPEN_ENDED);
-            }
+    async fn next_follow_change(
+        &self,
+        follow: &FollowSettings,
+        survey: &Survey,
+    ) -> Result<Option<Change>, ArchiveError> {
+        let Survey { layout, shards, .. } = survey;
+        if !follow.is_change_due(layout, shards) {
+            return Ok(None);
         }
+
+        let location = follow.location.clone();
+        let source = detached(move || Inventory::read(&Archive::open(&location)?)).await?;
+        let may_move = *self.recorded_shards.lock() == Some(shards.len());
+        follow.next_change(&self.settings, layout, shards, may_move, &source)
     }
 
-    /// Returns whether the archive has the log up to the first cut of its newest layout. If not, the
-    /// primaries upload it now, because their next regular upload may be an hour away.
-    async fn upload_first_cut(&self, archive: Archive) -> bool {
-        let awaits = detached(move || Ok(Inventory::read(&archive)?.awaits_first_cut())).await;
-        let error = awaits.as_ref().err();
-        Failure::record(&mut self.report.lock().failure, "archiving the layout", error);
-
-        let Ok(awaits) = awaits else { return false };
-        if awaits {
-            Surveyor::new(&self.client).ask(&self.catalog, &self.upload_order()).await;
-        }
-        !awaits
-    }
-
-    const fn upload_order(&self) -> Order {
+    /// Returns the order that has every primary upload its log at once.
+    pub(super) const fn upload_order(&self) -> Order {
         Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false }
     }
 
-    /// Returns how many shards may receive rows. A new shard needs an archived position before its
-    /// first row, because a second site follows it from there.
-    fn count_ready_shards(&self, survey: &Survey) -> usize {
-        let Survey { layout, cut, shards, .. } = survey;
-        if self.settings.location.is_none() {
-            return shards.len();
-        }
-
-        let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
-        let ready = shards.iter().filter(|report| {
-            layout.shards.contains(&report.shard.0)
-                || (report.archive.restorable_until.is_some() && is_cut(&report.shard.0))
-        });
-        ready.count()
-    }
-
-    /// Waits for a cut, and has the primaries upload it.
-    async fn cut(&self, name: String) -> RestorePoint {
+    /// Surveys the instances until that yields a cut. The same order has the primaries upload it.
+    async fn wait_for_cut(&self, name: String) -> RestorePoint {
         let order = self.upload_order();
         let mut surveyor = Surveyor::new(&self.client);
-        let _waiting = self.cuts.subscribe();
+        let _waiting = self.waiting_points.subscribe();
         loop {
-            // A first snapshot that is taken later could not restore the point.
-            let report = self.report();
-            if report.restorable_until().is_some()
-                && !report.verification.is_broken
+            if self.can_restore_new_cut()
                 && let Survey { layout, cut: Some(mut cut), .. } =
                     surveyor.ask(&self.catalog, &order).await
             {
@@ -470,12 +440,10 @@ impl Term {
             sleep(START_INTERVAL).await;
         }
     }
-}
 
-/// Checks that an archive which `cluster` has written to still exists and belongs to it.
-fn check_still_owned(archive: &Archive, cluster: ClusterId) -> Result<(), ArchiveError> {
-    match archive.check_owner(cluster) {
-        Err(ArchiveError::NoArchive) => Err(ArchiveError::Vanished),
-        checked => checked,
+    /// A cut can be restored only from a sound snapshot that was taken before it.
+    fn can_restore_new_cut(&self) -> bool {
+        let report = self.report();
+        report.restorable_until().is_some() && !report.verification.is_broken
     }
 }

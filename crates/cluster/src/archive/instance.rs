@@ -1,6 +1,8 @@
-//! The archiver and the follower of an instance, as its coordinator orders them.
+//! An instance's part of the archive: its archiver and, on a second site, its follower.
 //!
-//! An instance serves even if neither can start. It ignores a deposed coordinator.
+//! The coordinator sends an [`Order`] with the settings about once a second, and gets the status in
+//! return. The instance saves the settings in a file, so that it archives from its start, also while
+//! no coordinator runs. Each order retries what has failed to start; the instance serves regardless.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,15 +32,17 @@ pub(crate) struct Saved {
     pub(crate) last_upload: Option<LastUpload>,
 }
 
+/// The request that the coordinator sends in each survey.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(super) coordinator_epoch: u64,
     /// With `None`, the settings stay as they are, and the primary uploads its log at once.
     pub(super) settings: Option<ArchiveSettings>,
-    /// Whether the archive knows the present layout. No instance begins to write to it before.
+    /// Whether the archive knows the present layout. No instance writes to it until then.
     pub(super) is_claimed: bool,
 }
 
+/// An instance's answer to an [`Order`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     /// A position after all commits that preceded the order. Only a primary reports one.
@@ -62,8 +66,10 @@ impl Call for Order {
 
 #[derive(Default)]
 struct State {
+    /// The highest epoch of any order.
     coordinator_epoch: u64,
     settings: ArchiveSettings,
+    /// Whether the last attempt to save the settings has failed.
     is_unsaved: bool,
     follower: Option<Follower>,
     /// Why the follower did not start.
@@ -91,6 +97,7 @@ impl InstanceArchive {
         save(&dir.join(FILE_NAME), &Saved::default())
     }
 
+    /// Starts what the saved `settings` ask for.
     pub(crate) fn start(
         dir: &Path,
         host: Arc<ReplicaHost>,
@@ -112,11 +119,10 @@ impl InstanceArchive {
     ) -> Result<(), outrigger_node::Error> {
         // ORDER: the follower appends to the log, so it exits before the log is closed.
         let settings = self.state.lock().take().map(|state| state.settings).unwrap_or_default();
-        let (Some(epoch), Some(archiver)) =
-            (self.host.replica().serving_epoch(), self.host.archiver())
-        else {
-            return self.host.close();
-        };
+
+        // Only a primary that archives has commits to upload.
+        let Some(epoch) = self.host.replica().serving_epoch() else { return self.host.close() };
+        let Some(archiver) = self.host.archiver() else { return self.host.close() };
 
         let mut closed = Ok(());
         let status = archiver.finish(&self.path.with_file_name("wal"), max_wait, || {
@@ -143,6 +149,7 @@ impl InstanceArchive {
         });
     }
 
+    /// Returns `None` if the instance is stopping, or the order is from a deposed coordinator.
     fn execute_order(&self, order: Order) -> Option<Outcome> {
         let mut state = self.state.lock();
         let state = state.as_mut()?;
@@ -152,36 +159,49 @@ impl InstanceArchive {
         state.coordinator_epoch = order.coordinator_epoch;
 
         let Some(wanted) = order.settings else {
-            if let Some(archiver) = self.host.archiver()
-                && self.host.replica().status().serving_epoch.is_some()
-            {
-                archiver.flush();
-            }
+            self.upload_now();
             return Some(Outcome::default());
         };
 
-        let is_usable = order.is_claimed || wanted.location.is_none();
-        let location = if is_usable { &wanted.location } else { &state.settings.location }.clone();
-        self.set_settings(state, ArchiveSettings { location, ..wanted.clone() });
+        // The old location stays in use until the coordinator has claimed the new one.
+        let mut settings = wanted.clone();
+        if wanted.location.is_some() && !order.is_claimed {
+            settings.location.clone_from(&state.settings.location);
+        }
+        self.set_settings(state, settings);
         self.start_missing(state);
 
+        let has_archive = match (&state.settings.location, &wanted.location) {
+            (Some(current), Some(wanted)) => current.url == wanted.url,
+            _ => false,
+        };
+        Some(Outcome { position: None, report: self.report(state, &wanted), has_archive })
+    }
+
+    fn upload_now(&self) {
+        if let Some(archiver) = self.host.archiver()
+            && self.host.replica().status().serving_epoch.is_some()
+        {
+            archiver.flush();
+        }
+    }
+
+    fn report(&self, state: &State, wanted: &ArchiveSettings) -> ShardReport {
         let mut report = ShardReport::default();
+
+        // The progress in an old location must not be taken for that in the wanted one.
         if state.settings.location == wanted.location {
             match self.host.archiver() {
                 Some(archiver) => report.archive = archiver.status(),
                 None => report.archive.failure.clone_from(&state.archive_failure),
             }
         }
+
         match &state.follower {
             Some(follower) => report.follow = follower.status(),
             None => report.follow.failure.clone_from(&state.follow_failure),
         }
-
-        let has_archive = match (&state.settings.location, &wanted.location) {
-            (Some(current), Some(wanted)) => current.url == wanted.url,
-            _ => false,
-        };
-        Some(Outcome { position: None, report, has_archive })
+        report
     }
 
     /// Saves new settings, and stops the archiver and the follower if theirs have changed.
@@ -194,6 +214,8 @@ impl InstanceArchive {
         if state.settings.location != new.location || state.settings.options != new.options {
             self.host.stop_archiver();
             state.archive_failure = None;
+
+            // Without an archive, no log needs to be retained for uploading.
             if new.location.is_none() {
                 self.host.replica().retain_log(RetainReason::Archive, None);
             }
@@ -213,6 +235,7 @@ impl InstanceArchive {
         }
     }
 
+    /// Starts the archiver and the follower, if the settings ask for them and they do not run.
     fn start_missing(&self, state: &mut State) {
         let is_closed = self.host.store().is_none();
         if is_closed {
@@ -220,33 +243,34 @@ impl InstanceArchive {
         }
 
         let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
-        if let (Some(location), None) = (location, self.host.archiver()) {
+        if let Some(location) = location
+            && self.host.archiver().is_none()
+        {
             let archiver = Archive::open(&location).and_then(|archive| {
                 self.host.start_archiver(archive, options, ArchiveInitializer::Coordinator)
             });
-            started(archiver, &mut state.archive_failure);
+            record_start(archiver, &mut state.archive_failure);
         }
 
-        if let (Some(FollowSettings { location, source, mode }), None) = (follow, &state.follower) {
+        if let Some(FollowSettings { location, source, mode }) = follow
+            && state.follower.is_none()
+        {
             let follower = Archive::open(&location).and_then(|archive| {
-                Follower::start(
-                    self.host.replica(),
-                    required(self.marks.clone())?,
-                    archive,
-                    source,
-                    mode,
-                )
+                let marks = require_marks(self.marks.clone())?;
+                Follower::start(self.host.replica(), marks, archive, source, mode)
             });
-            state.follower = started(follower, &mut state.follow_failure);
+            state.follower = record_start(follower, &mut state.follow_failure);
         }
     }
 }
 
-pub(super) fn required<T>(marks: Option<T>) -> Result<T, ArchiveError> {
+/// Fails if the program has no follow marks, which a second site needs to record its position.
+pub(super) fn require_marks<T>(marks: Option<T>) -> Result<T, ArchiveError> {
     marks.ok_or_else(|| ArchiveError::Config("this program cannot run a second site".to_owned()))
 }
 
-fn started<T>(result: Result<T, ArchiveError>, failure: &mut Option<Failure>) -> Option<T> {
+/// Notes in `failure` whether a start has succeeded, and returns what was started.
+fn record_start<T>(result: Result<T, ArchiveError>, failure: &mut Option<Failure>) -> Option<T> {
     Failure::record(failure, "opening the archive", result.as_ref().err());
     result.ok()
 }

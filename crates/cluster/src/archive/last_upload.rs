@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use outrigger_archive::ArchiveStatus;
+use outrigger_wal::ShardId;
 
 use super::ArchiveSettings;
 use crate::agent::{ControlState, DataDirState, InstanceInventory};
@@ -24,40 +25,54 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
         catalog.instances.values().map(|row| row.shard).filter(|shard| shard.0 >= 0).collect();
     let mut lines = Vec::new();
     for shard in &shards {
-        let replicas = instances.iter().filter_map(|instance| match &instance.data {
-            DataDirState::Replica(control) if instance.spec.shard == *shard => Some(&**control),
-            _ => None,
-        });
-        let lack = match last_status(&replicas.collect::<Vec<_>>()) {
-            Some(ArchiveStatus { is_complete: true, .. }) => continue,
-            Some(ArchiveStatus { lag_bytes, restorable_until: Some(time), .. })
-                if *lag_bytes > 0 =>
-            {
-                format!("lacks the commits after {time} ({lag_bytes} bytes of log)")
-            }
-            Some(_) => "cannot be reached, or waits for a snapshot".to_owned(),
-            None => "may lack commits, because no primary has reported its last upload".to_owned(),
-        };
-        lines.push(format!("the archive of content {shard} {lack}"));
+        if let Some(gap) = describe_gap(last_status(&replicas_of(*shard, instances))) {
+            lines.push(format!("the archive of content {shard} {gap}"));
+        }
     }
 
-    if follow.is_none()
-        && let Some(map) = &catalog.partition_map
-        && (map.moves.is_some() || map.shards != shards)
-    {
+    // While rows move, the archive can be restored only up to the coordinator's last cut.
+    let is_expanding = catalog
+        .partition_map
+        .as_ref()
+        .is_some_and(|map| map.moves.is_some() || map.shards != shards);
+    if is_expanding && follow.is_none() {
         lines.push("during an expansion, the archive cannot restore the last seconds".to_owned());
     }
     lines
 }
 
+fn replicas_of<'a>(shard: ShardId, instances: &[&'a InstanceInventory]) -> Vec<&'a ControlState> {
+    instances
+        .iter()
+        .filter(|instance| instance.spec.shard == shard)
+        .filter_map(|instance| match &instance.data {
+            DataDirState::Replica(control) => Some(&**control),
+            _ => None,
+        })
+        .collect()
+}
+
+/// Describes what the archive lacks of a shard. Returns `None` if it has everything.
+fn describe_gap(status: Option<&ArchiveStatus>) -> Option<String> {
+    Some(match status {
+        Some(ArchiveStatus { is_complete: true, .. }) => return None,
+        Some(ArchiveStatus { lag_bytes, restorable_until: Some(time), .. }) if *lag_bytes > 0 => {
+            format!("lacks the commits after {time} ({lag_bytes} bytes of log)")
+        }
+        Some(_) => "cannot be reached, or waits for a snapshot".to_owned(),
+        None => "may lack commits, because no primary has reported its last upload".to_owned(),
+    })
+}
+
 /// Returns the report of a shard's last primary, if it is certain which replica that was.
 fn last_status<'a>(replicas: &[&'a ControlState]) -> Option<&'a ArchiveStatus> {
-    let version = |replica: &ControlState| replica.config.as_ref().map(|config| config.version);
-    let newest = replicas.iter().max_by_key(|replica| (replica.epoch.number, version(replica)))?;
+    let newest = replicas.iter().max_by_key(|replica| {
+        (replica.epoch.number, replica.config.as_ref().map(|config| config.version))
+    })?;
 
     // An in-sync replica that does not answer may have been promoted since.
-    let answers = |instance| replicas.iter().any(|replica| replica.identity.instance == instance);
-    if !newest.config.as_ref()?.members().all(answers) {
+    let answered: BTreeSet<_> = replicas.iter().map(|replica| replica.identity.instance).collect();
+    if !newest.config.as_ref()?.members().all(|member| answered.contains(&member)) {
         return None;
     }
 

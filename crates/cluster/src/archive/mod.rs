@@ -8,6 +8,7 @@
 mod coordinator;
 pub(crate) mod instance;
 mod last_upload;
+mod layout_recorder;
 mod relay;
 pub(crate) mod restore;
 mod second_site;

@@ -26,6 +26,7 @@ const PART_BYTES: usize = 512 << 10;
 const MAX_OPEN_READS: usize = 8;
 
 impl ArchiveChange {
+    /// Makes this change to an archive.
     pub fn apply(&self, archive: &Archive) -> Result<()> {
         match self {
             Self::DeletePoint(name) => {
@@ -43,40 +44,60 @@ impl ArchiveChange {
     }
 }
 
-/// The coordinator's end: what is left of each unfinished read, the least recently used first.
+/// The side of the relay that runs in the coordinator.
 #[derive(Default)]
-pub(super) struct RelayServer(Mutex<VecDeque<(ReadId, Bytes)>>);
+pub(super) struct RelayServer {
+    /// The least recently used comes first.
+    open_reads: Mutex<VecDeque<OpenRead>>,
+}
+
+/// A read whose result has not been sent completely.
+struct OpenRead {
+    id: ReadId,
+    unsent: Bytes,
+}
 
 impl RelayServer {
     pub(super) fn serve(&self, archive: &Archive, request: ArchiveRequest) -> Result<Bytes> {
-        let (id, mut rest) = match request {
+        match request {
             ArchiveRequest::Change(change) => {
                 change.apply(archive)?;
-                return Ok(Bytes::new());
+                Ok(Bytes::new())
             }
             ArchiveRequest::Read { id, objects } => {
                 let names: Vec<_> =
                     objects.iter().map(|object| (object.name.as_str(), object.max_bytes)).collect();
-                (id, rpc::encode(&archive.read_decrypted(&names)?).map_err(failed)?)
+                let unsent = rpc::encode(&archive.read_decrypted(&names)?).map_err(failed)?;
+                Ok(self.next_part(OpenRead { id, unsent }))
             }
             ArchiveRequest::Continue { id } => {
-                let mut open = self.0.lock();
-                let index = open.iter().position(|(open_id, _)| *open_id == id);
-                index.and_then(|index| open.remove(index)).ok_or_else(|| {
+                let read = self.take_read(id).ok_or_else(|| {
                     failed("the coordinator has dropped a read; repeat the command")
-                })?
+                })?;
+                Ok(self.next_part(read))
             }
-        };
+        }
+    }
 
-        let part = rest.split_to(rest.len().min(PART_BYTES));
-        let mut open = self.0.lock();
+    fn take_read(&self, id: ReadId) -> Option<OpenRead> {
+        let mut open_reads = self.open_reads.lock();
+        let index = open_reads.iter().position(|read| read.id == id)?;
+        open_reads.remove(index)
+    }
+
+    /// Splits off the next part of a read, and keeps the rest.
+    fn next_part(&self, mut read: OpenRead) -> Bytes {
+        let part = read.unsent.split_to(read.unsent.len().min(PART_BYTES));
+
+        // The command asks again after every full part, even if nothing is left.
+        let mut open_reads = self.open_reads.lock();
         if part.len() == PART_BYTES {
-            open.push_back((id, rest));
+            open_reads.push_back(read);
         }
-        if open.len() > MAX_OPEN_READS {
-            open.pop_front();
+        if open_reads.len() > MAX_OPEN_READS {
+            open_reads.pop_front();
         }
-        Ok(part)
+        part
     }
 }
 
@@ -101,7 +122,8 @@ impl Relay {
         let Self { client, address, max_wait } = self;
         let request = Request::Archive(request);
 
-        // The store is the likely cause of a silence, so this limit comes before the request's own.
+        // If no answer comes, the archive's storage is a likelier cause than the coordinator. So
+        // this limit expires before that of the request, whose error would blame the coordinator.
         let asked = admin_rpc::ask_coordinator(client, address, &request, *max_wait * 2);
         let limited = async { tokio::time::timeout(*max_wait, asked).await };
         let answer = build_runtime().map_err(failed)?.block_on(limited).map_err(|_| {
@@ -115,12 +137,14 @@ impl Relay {
         }
     }
 
+    /// Reads objects, each given by its name and the most bytes to read of it.
     fn fetch(&self, names: &[(&str, u64)]) -> Result<Vec<Option<Bytes>>> {
         let id = ReadId(random().map_err(failed)?);
         let objects = names
             .iter()
             .map(|&(name, max_bytes)| ObjectRead { name: name.to_owned(), max_bytes })
             .collect();
+
         let mut parts = vec![self.ask(ArchiveRequest::Read { id, objects })?];
         while parts.last().is_some_and(|part| part.len() == PART_BYTES) {
             parts.push(self.ask(ArchiveRequest::Continue { id })?);

@@ -3,7 +3,7 @@
 //! The agent runs the program of the instances once for each data directory. It keeps the job in a
 //! file, so a repeated command continues with the same plan, even if the archive has grown.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,12 @@ use outrigger_node::Error;
 use outrigger_wal::{ClusterId, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// The command of an instance's program, which `--config FILE` follows.
+use super::instance::require_marks;
+use crate::client::agent_rpc::{AgentFailure, AgentTarget, ask_agent};
+
+/// The command with which an agent has the instances' program restore a data directory.
 pub const RESTORE_COMMAND: &str = "restore-content";
+/// Time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The restore that an administrator has asked for.
@@ -52,14 +56,14 @@ pub struct RestoreTarget {
     pub data_dir: PathBuf,
 }
 
-/// Asks an agent for its progress, after it has started the job if there is one.
+/// Asks an agent for the progress of its restore. If there is a job, the agent starts it first.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RestoreCall(pub(crate) Option<HostJob>);
 
 derive_encoding!(RestoreCall);
 
 impl Call for RestoreCall {
-    type Response = Result<HostProgress, String>;
+    type Response = Result<HostProgress, AgentFailure>;
 
     const SERVICES: &'static [Service] = &[Service::Restore];
 
@@ -73,8 +77,8 @@ impl Call for RestoreCall {
 pub struct RestoreProgress {
     /// How many of [`ShardPlan::bytes`] are restored.
     pub done_bytes: u64,
-    /// `None` while it runs. An error is a message.
-    pub outcome: Option<Result<(), String>>,
+    /// `None` while the restore runs.
+    pub outcome: Option<Result<(), AgentFailure>>,
 }
 
 /// The answer of an agent.
@@ -105,8 +109,8 @@ struct Follower {
 
 impl Task {
     fn load(path: &Path) -> Result<Self, Error> {
-        let missing = || Error::file("cannot be read", path, std::io::ErrorKind::NotFound.into());
-        crate::small_file::load(path)?.ok_or_else(missing)
+        crate::small_file::load(path)?
+            .ok_or_else(|| Error::file("cannot be read", path, ErrorKind::NotFound.into()))
     }
 
     /// Returns the data directory that the task in this file restores.
@@ -116,6 +120,7 @@ impl Task {
 }
 
 impl HostJob {
+    /// Returns one task for each instance whose shard is in the plan.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = Task> {
         let follower = Follower { cluster: self.cluster, time: self.plan.time };
         self.instances.iter().filter_map(move |RestoreTarget { shard, data_dir }| {
@@ -129,18 +134,17 @@ impl HostJob {
     }
 }
 
-/// Asks an agent for its progress. With a job, it first starts each instance's part that is not
-/// running.
+/// Asks an agent for its progress. Given a job, the agent first starts the restore of each instance
+/// for which none is running.
 ///
 /// # Errors
 /// The agent does not answer within `max_wait`, or refuses.
 pub async fn ask_restore(
-    agent: &crate::client::agent_rpc::AgentTarget,
+    agent: &AgentTarget,
     job: Option<&HostJob>,
     max_wait: Duration,
 ) -> Result<HostProgress, Error> {
-    let progress =
-        crate::client::agent_rpc::ask_agent(agent, &RestoreCall(job.cloned()), max_wait).await?;
+    let progress = ask_agent(agent, &RestoreCall(job.cloned()), max_wait).await?;
     progress.map_err(|reason| agent.error(reason))
 }
 
@@ -155,9 +159,10 @@ pub fn run_restore(
 ) -> Result<(), Error> {
     let Task { from, plan, data_dir, follower } = Task::load(task)?;
 
+    // The log of a second site begins with the position from which it follows its source.
     let mut first_records = Vec::new();
     if let Some(Follower { cluster, time }) = follower {
-        let marks = super::instance::required(marks)?;
+        let marks = require_marks(marks)?;
         first_records = marks.first_records(cluster, plan.end.lsn, time);
     }
 

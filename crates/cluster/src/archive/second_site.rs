@@ -1,9 +1,13 @@
 //! How a second site follows an expansion of its source, and how it is promoted.
 //!
 //! The followers repeat the source's moves of rows like any other log, each at its own pace. So
-//! between two layouts a row may have left one shard and not reached the other. The catalog records
-//! the new layout before they set out, and gets its partition map when all have arrived. Meanwhile
-//! the site is *in transit*: it is not promoted, and its own archive records no cut.
+//! between two layouts a row may have left one shard and not yet reached the other. The site therefore
+//! crosses an expansion in two changes of its catalog:
+//!
+//! 1. The settings name the source's new layout, which lets the followers go on towards it.
+//! 2. Once all of them have reached it, the catalog gets its partition map.
+//!
+//! In between the site is *in transit*: it is not promoted, and its own archive records no cut.
 
 use outrigger_archive::ArchiveError;
 use outrigger_archive::internals::{FollowMode, FollowSource, Inventory, Layout};
@@ -31,7 +35,8 @@ impl FollowSettings {
         own.map.is_some() && own.fingerprint() != self.source.layout
     }
 
-    /// Returns whether [`Self::next_change`] is worth the requests for an inventory.
+    /// Returns whether [`Self::next_change`] may find a change. It needs the inventory of the
+    /// source, which costs requests to its archive.
     pub(super) fn is_change_due(&self, own: &Layout, shards: &[ShardReport]) -> bool {
         if self.is_in_transit(own) {
             return true;
@@ -71,28 +76,55 @@ impl FollowSettings {
         may_move: bool,
         source: &Inventory,
     ) -> Result<Option<Change>, ArchiveError> {
-        let Some(expected) = own.map.as_ref().map(|map| map.version) else { return Ok(None) };
+        let Some(own_map) = &own.map else { return Ok(None) };
         if self.is_in_transit(own) {
-            let layout = self.source.layout_in(source)?;
-            let arrived = shards
-                .iter()
-                .filter(|report| report.follow.has_layout)
-                .map(|report| &report.shard.0);
-            if arrived.ne(&layout.shards) {
-                return Ok(None);
-            }
-            let Some(mut map) = PartitionMap::of_layout(layout) else { return Ok(None) };
-
-            // A rebuilt catalog has given its map a version of its own.
-            map.version = map.version.max(expected.saturating_add(1));
-            return Ok(Some(Change::SetPartitionMap { expected: Some(expected), map: map.into() }));
+            return self.end_transit(own_map.version, shards, source);
         }
 
+        let next = self.next_settings(shards.len(), may_move, source)?;
+        if next == *self {
+            return Ok(None);
+        }
+
+        let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
+        Ok(Some(Change::SetArchiveSettings { expected: Some(settings.encode()), value }))
+    }
+
+    /// Returns the change to the new partition map, once all its shards have reached the new layout.
+    fn end_transit(
+        &self,
+        own_version: u64,
+        shards: &[ShardReport],
+        source: &Inventory,
+    ) -> Result<Option<Change>, ArchiveError> {
+        let layout = self.source.layout_in(source)?;
+        let arrived =
+            shards.iter().filter(|report| report.follow.has_layout).map(|report| &report.shard.0);
+        if arrived.ne(&layout.shards) {
+            return Ok(None);
+        }
+        let Some(mut map) = PartitionMap::of_layout(layout) else { return Ok(None) };
+
+        // Versions must grow, and a rebuilt catalog may have given its map a higher one than the
+        // source's.
+        map.version = map.version.max(own_version.saturating_add(1));
+        Ok(Some(Change::SetPartitionMap { expected: Some(own_version), map: map.into() }))
+    }
+
+    /// Returns the settings for the next step: following an expansion of the source, or else
+    /// completing a promotion. They are unchanged if neither is due.
+    fn next_settings(
+        &self,
+        shards: usize,
+        may_move: bool,
+        source: &Inventory,
+    ) -> Result<Self, ArchiveError> {
         let mut next = self.clone();
         let is_promoting = self.mode == FollowMode::PreparePromotion;
-        if let Some(expanded) = self.next_source(shards.len(), source)? {
+        if let Some(expanded) = self.next_source(shards, source)? {
+            // A site in transit cannot be promoted without the source's archive. So it waits until
+            // the expansion is complete and crosses it in one go, unless it is being promoted now.
             let layout = expanded.layout_in(source)?;
-            // A site in transit depends on the archive, so it crosses an expansion in one go.
             let is_settled = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
             if may_move && (is_settled || is_promoting) {
                 next.source = expanded;
@@ -100,13 +132,7 @@ impl FollowSettings {
         } else if is_promoting {
             next.mode = FollowMode::Promote;
         }
-
-        if next == *self {
-            return Ok(None);
-        }
-
-        let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
-        Ok(Some(Change::SetArchiveSettings { expected: Some(settings.encode()), value }))
+        Ok(next)
     }
 }
 

@@ -1,9 +1,13 @@
-//! One round of a coordinator's questions to all instances: their status, and a cut.
+//! A survey: one round in which the coordinator sends an order to all instances.
+//!
+//! Each instance answers with the status of its archiver, and a primary also with its position in the
+//! log. The positions form a consistent cut if every shard has reported one, and the partition map
+//! was the same before and after.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_archive::internals::{ConsistentCut, Layout, RowMap};
+use outrigger_archive::internals::{ConsistentCut, Layout, Position, RowMap};
 use outrigger_archive::{Failure, Time};
 use outrigger_net::Role;
 use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcTarget};
@@ -64,6 +68,90 @@ impl ArchiveReport {
     }
 }
 
+/// What a survey takes from the catalog, all at one moment.
+struct Roster {
+    layout: Layout,
+    shards: Vec<ShardId>,
+    recipients: Vec<Recipient>,
+}
+
+struct Recipient {
+    target: RpcTarget,
+    is_in_sync: bool,
+}
+
+impl Roster {
+    fn of(state: &CatalogState) -> Self {
+        let mut recipients = Vec::new();
+        for (shard, entry) in &state.shards {
+            for replica in entry.register.config().iter().flat_map(|config| &config.replicas) {
+                let target = RpcTarget {
+                    addresses: replica.addresses.clone(),
+                    cluster: state.cluster.unwrap_or_default(),
+                    shard: *shard,
+                    instance: replica.instance,
+                    role: Role::Operator,
+                };
+                recipients.push(Recipient { target, is_in_sync: replica.is_member });
+            }
+        }
+
+        Self { layout: layout(state), shards: state.shards.keys().copied().collect(), recipients }
+    }
+}
+
+/// The answer of one instance.
+struct Response {
+    from: RpcTarget,
+    outcome: Outcome,
+    connection: RpcConnection,
+}
+
+/// The answers of a round, by shard.
+struct Answers {
+    reports: BTreeMap<i32, Vec<ShardReport>>,
+    positions: BTreeMap<i32, Position>,
+    /// As [`Survey::has_archive`].
+    has_archive: Option<bool>,
+    failures: usize,
+}
+
+impl Answers {
+    /// Each shard gets an entry, so that a silent one is reported too.
+    fn new(shards: &[ShardId]) -> Self {
+        let reports = shards.iter().map(|shard| (shard.0, Vec::new())).collect();
+        Self { reports, positions: BTreeMap::new(), has_archive: None, failures: 0 }
+    }
+
+    fn add(&mut self, from: &RpcTarget, outcome: Outcome) {
+        let Outcome { position, mut report, has_archive } = outcome;
+        let shard = from.shard.0;
+        self.has_archive = Some(has_archive || self.has_archive == Some(true));
+        if let Some(position) = position {
+            self.positions.insert(shard, position);
+        }
+
+        // The reports of a shard are merged, so each error must name its instance.
+        let address = from.addresses.first().map_or("", String::as_str);
+        for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
+            self.failures += 1;
+            let cause = if self.failures > MAX_FAILURES { "see its log" } else { &failure.cause };
+            failure.cause = format!("content {shard} at {address}: {cause}");
+        }
+        self.reports.entry(shard).or_default().push(report);
+    }
+
+    /// Returns whether the positions form a cut of `layout`, which was read before they were taken.
+    fn form_cut(&self, layout: &Layout, catalog: &Catalog) -> bool {
+        let is_complete = layout.map.is_some()
+            && layout.shards.iter().all(|shard| self.positions.contains_key(shard));
+
+        // ORDER: the map is read before and after all positions.
+        is_complete && !is_in_transit(catalog, layout) && *layout == catalog.read(self::layout)
+    }
+}
+
+/// Conducts surveys.
 pub(super) struct Surveyor {
     client: RpcClient,
     /// The connections to the instances that answered last time.
@@ -75,96 +163,81 @@ impl Surveyor {
         Self { client: client.clone(), connections: BTreeMap::new() }
     }
 
+    /// Sends an order to all instances, and collects the answers of those that are in sync.
     pub(super) async fn ask(&mut self, catalog: &Catalog, order: &Order) -> Survey {
-        let mut known = std::mem::take(&mut self.connections);
-        let mut requests = JoinSet::new();
         let began = Time::now();
-        let mut shards = BTreeMap::new();
+        let Roster { layout, shards, recipients } = catalog.read(Roster::of);
+        let responses = self.send_to_all(recipients, order).join_all().await;
 
-        let layout = catalog.read(|state| {
-            for (shard, entry) in &state.shards {
-                shards.insert(shard.0, Vec::new());
-                for replica in entry.register.config().iter().flat_map(|config| &config.replicas) {
-                    let target = RpcTarget {
-                        addresses: replica.addresses.clone(),
-                        cluster: state.cluster.unwrap_or_default(),
-                        shard: *shard,
-                        instance: replica.instance,
-                        role: Role::Operator,
-                    };
-
-                    let open = known.remove(&replica.instance).filter(|cached| !cached.is_closed());
-                    let client = self.client.clone();
-                    let order = order.clone();
-                    let request = timeout(REQUEST_TIMEOUT, async move {
-                        let connection = match open {
-                            Some(connection) => connection,
-                            None => client.connect(&target).await.ok()?,
-                        };
-                        Some((target, connection.call(&order).await.ok()?, connection))
-                    });
-
-                    // Replicas that are out of sync get their orders too, but nothing waits for
-                    // them, so that a lost host delays no round.
-                    if replica.is_member {
-                        requests.spawn(async move { request.await.ok()? });
-                    } else {
-                        tokio::spawn(request);
-                    }
-                }
-            }
-
-            layout(state)
-        });
-
-        let mut positions = BTreeMap::new();
-        let mut failures = 0;
-        let mut any_archive = None;
-        for (target, Outcome { position, mut report, has_archive }, connection) in
-            requests.join_all().await.into_iter().flatten()
-        {
-            let shard = target.shard.0;
-            let address = target.addresses.first().map_or("", String::as_str);
-            self.connections.insert(target.instance, connection);
-            any_archive = any_archive.max(Some(has_archive));
-            if let Some(position) = position {
-                positions.insert(shard, position);
-            }
-
-            for failure in report.archive.failure.iter_mut().chain(&mut report.follow.failure) {
-                failures += 1;
-                let cause = if failures > MAX_FAILURES { "see its log" } else { &failure.cause };
-                failure.cause = format!("content {shard} at {address}: {cause}");
-            }
-            shards.entry(shard).or_default().push(report);
+        let mut answers = Answers::new(&shards);
+        for Response { from, outcome, connection } in responses.into_iter().flatten() {
+            self.connections.insert(from.instance, connection);
+            answers.add(&from, outcome);
         }
 
-        let is_in_transit = match catalog.read(ArchiveSettings::of) {
-            Ok(settings) => settings.follow.is_some_and(|follow| follow.is_in_transit(&layout)),
-            // Rows may be moving, for all that this release can tell.
-            Err(_) => true,
-        };
-
-        // ORDER: the map is read before and after all positions.
-        let is_cut = layout.map.is_some()
-            && layout.shards.iter().all(|shard| positions.contains_key(shard))
-            && !is_in_transit
-            && layout == catalog.read(self::layout);
-
+        let is_cut = answers.form_cut(&layout, catalog);
+        let Answers { reports, positions, has_archive, .. } = answers;
+        let has_no_moves = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
         Survey {
-            has_archive: any_archive,
+            has_archive,
             cut: is_cut.then(|| ConsistentCut { began, ended: Time::now(), positions }),
-            is_settled: layout.map.as_ref().is_some_and(|map| map.moves.is_none())
-                && shards.keys().eq(&layout.shards),
-            shards: shards
-                .into_iter()
-                .map(|(shard, reports)| merge(ShardId(shard), &reports))
-                .collect(),
+            is_settled: has_no_moves && reports.keys().eq(&layout.shards),
+            shards: reports.iter().map(|(shard, all)| merge(ShardId(*shard), all)).collect(),
             layout,
         }
     }
+
+    /// Starts a request to each recipient, and returns those that the survey waits for.
+    fn send_to_all(
+        &mut self,
+        recipients: Vec<Recipient>,
+        order: &Order,
+    ) -> JoinSet<Option<Response>> {
+        let mut cached = std::mem::take(&mut self.connections);
+        let mut awaited = JoinSet::new();
+        for Recipient { target, is_in_sync } in recipients {
+            let open = cached.remove(&target.instance).filter(|connection| !connection.is_closed());
+            let request = timeout(
+                REQUEST_TIMEOUT,
+                send_order(self.client.clone(), open, target, order.clone()),
+            );
+
+            // Replicas that are out of sync get their orders too, but nothing waits for them, so
+            // that a lost host delays no round.
+            if is_in_sync {
+                awaited.spawn(async move { request.await.ok()? });
+            } else {
+                tokio::spawn(request);
+            }
+        }
+        awaited
+    }
 }
 
+async fn send_order(
+    client: RpcClient,
+    open: Option<RpcConnection>,
+    target: RpcTarget,
+    order: Order,
+) -> Option<Response> {
+    let connection = match open {
+        Some(connection) => connection,
+        None => client.connect(&target).await.ok()?,
+    };
+    let outcome = connection.call(&order).await.ok()?;
+    Some(Response { from: target, outcome, connection })
+}
+
+/// Returns whether this is a second site between two layouts, where a row may be in no shard.
+fn is_in_transit(catalog: &Catalog, layout: &Layout) -> bool {
+    match catalog.read(ArchiveSettings::of) {
+        Ok(settings) => settings.follow.is_some_and(|follow| follow.is_in_transit(layout)),
+        // A newer release has written the settings, so we must assume that it is.
+        Err(_) => true,
+    }
+}
+
+/// Returns the distribution of the rows in a catalog, in the archive's terms.
 pub(crate) fn layout(state: &CatalogState) -> Layout {
     let map = state.partition_map.as_deref();
     Layout {
@@ -178,14 +251,17 @@ pub(crate) fn layout(state: &CatalogState) -> Layout {
     }
 }
 
-/// Combines the reports of a shard's replicas. Each has read the manifest at another time.
+/// Combines the reports of a shard's replicas. They have read the archive at different times, so the
+/// most advanced report counts.
 fn merge(shard: ShardId, reports: &[ShardReport]) -> ShardReport {
-    let archives = || reports.iter().map(|report| &report.archive);
-    let newest = archives()
+    let newest = reports
+        .iter()
+        .map(|report| &report.archive)
         .max_by_key(|status| (status.restorable_until, std::cmp::Reverse(status.lag_bytes)));
     let mut archive = newest.cloned().unwrap_or_default();
-    archive.failure =
-        Failure::most_relevant(archives().flat_map(|status| &status.failure)).cloned();
+
+    let failures = reports.iter().flat_map(|report| &report.archive.failure);
+    archive.failure = Failure::most_relevant(failures).cloned();
 
     let follow = reports
         .iter()

@@ -1,4 +1,8 @@
 //! The coordinator's scheduled verification of its archive.
+//!
+//! Two loops run side by side. A *check* lists the objects and finds those that are missing; it is
+//! cheap, and runs often. *Reading back* downloads every object to find corrupt ones, once in each
+//! `verify_interval`. A check follows each reading, and brings its findings into the report.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,19 +19,20 @@ use super::settings::VerificationReport;
 
 /// The pause between two checks of a small archive, in intervals of its uploads.
 const CHECK_INTERVALS: f64 = 12.0;
-/// The pause grows by an interval for this many objects of a shard. A request lists a thousand, and
-/// costs as much as a write.
+/// The pause grows by one interval for this many objects of a shard, because listing a thousand
+/// objects costs as much as one upload.
 const OBJECTS_PER_INTERVAL: f64 = 500.0;
 const MAX_PAUSE: Duration = Duration::from_secs(3600);
 /// The pause after an error, and the shortest one while objects are lost.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// How long a command waits for a fresh check. That of a large archive finishes without it.
+/// How long a command waits for a fresh check. The check of a large archive may take longer.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Verifier {
     report: Mutex<VerificationReport>,
     read_failure: Mutex<Option<Failure>>,
+    /// Ends the pause before the next check.
     wake: Notify,
     /// When the last finished check began.
     checked: watch::Sender<Option<Instant>>,
@@ -63,16 +68,20 @@ impl Verifier {
             let archive = archive.clone();
             let began = Instant::now();
             let now = Time::now();
-            let check = move || archive.check_owner(cluster).and_then(|()| archive.check_health());
-            let result = detached(check).await;
+            let result = detached(move || {
+                archive.check_owner(cluster)?;
+                archive.check_health()
+            })
+            .await;
 
             self.report.lock().record(&result, &shards, now);
             self.checked.send_replace(Some(began));
 
             let pause = match result {
                 Ok(health) if health.shards.is_superset(&shards) => {
-                    pause(&health, interval, began.elapsed())
+                    pause_after(&health, interval, began.elapsed())
                 }
+                // A shard is missing, and its first upload may come at any moment.
                 Ok(_) => RETRY_PAUSE + began.elapsed(),
                 Err(_) => RETRY_PAUSE,
             };
@@ -81,12 +90,14 @@ impl Verifier {
         }
     }
 
+    /// Reads every object back, once in each `interval`.
     pub(super) async fn keep_reading(
         &self,
         archive: &Archive,
         cluster: ClusterId,
         interval: Duration,
     ) {
+        // What has been read is remembered, so that an attempt after an error need not repeat it.
         let done = Arc::<Mutex<BTreeSet<u64>>>::default();
         loop {
             let archive = archive.clone();
@@ -103,13 +114,16 @@ impl Verifier {
                 done.lock().clear();
                 self.wake.notify_one();
             }
+
+            // A reading returns the time until the next one is due.
             sleep(result.unwrap_or(RETRY_PAUSE)).await;
         }
     }
 }
 
-/// Returns the pause after a check that took this long.
-fn pause(health: &Health, interval: Duration, took: Duration) -> Duration {
+/// Returns the pause after a check that took this long. It is short while the archive is damaged,
+/// so that a repair shows soon.
+fn pause_after(health: &Health, interval: Duration, took: Duration) -> Duration {
     let by_size = interval.mul_f64(health.objects as f64 / OBJECTS_PER_INTERVAL);
     let pause = if health.is_broken {
         RETRY_PAUSE + took
@@ -122,6 +136,7 @@ fn pause(health: &Health, interval: Duration, took: Duration) -> Duration {
 }
 
 impl VerificationReport {
+    /// Records the result of a check that `began` at this time.
     fn record(
         &mut self,
         result: &Result<Health, ArchiveError>,

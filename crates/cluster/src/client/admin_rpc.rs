@@ -1,5 +1,9 @@
-//! Client for administrative requests to the coordinator. Every wait is bounded.
+//! The client for administrative requests to the coordinator. Every wait is bounded.
+//!
+//! A command knows the addresses of the coordinator and of its standby, but not which of them serves
+//! now. So [`ask_coordinator`] tries them all, and reports the most informative failure first.
 
+use std::fs::read_to_string;
 use std::time::Duration;
 
 use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
@@ -27,12 +31,27 @@ pub(crate) async fn ask_coordinator_once(
     let connection = connect(cluster, address.to_owned(), max_wait).await;
     exchange(cluster, connection, request, max_wait.saturating_sub(began.elapsed()))
         .await
-        .map_err(|(_, error)| error)
+        .map_err(|failure| failure.error)
 }
 
-/// How a request has failed. An earlier variant tells more.
+/// A request to one address that has failed.
+struct Failure {
+    kind: FailureKind,
+    error: RpcError,
+}
+
+impl Failure {
+    fn cause(&self) -> String {
+        match self.kind {
+            FailureKind::Agent => "it is an agent".to_owned(),
+            _ => self.error.to_string(),
+        }
+    }
+}
+
+/// How a request has failed. The variants are ordered from the most to the least informative.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Failure {
+enum FailureKind {
     /// The process took the request, and did not answer it.
     Unanswered,
     /// The caller has no right to the request.
@@ -45,7 +64,7 @@ enum Failure {
     Unreachable,
 }
 
-impl Failure {
+impl FailureKind {
     const fn of_call(error: &RpcError) -> Self {
         match error {
             RpcError::Refused { reason: RefusalReason::Denied, .. } => Self::Denied,
@@ -90,33 +109,47 @@ async fn connect(
 /// Returns `user@host` for this process. It does not rely on the environment, which may be empty.
 fn local_user() -> String {
     // The name only labels entries of the history, so a part that cannot be read is left out.
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let users = read("/etc/passwd");
-    let id = rustix::process::getuid().as_raw().to_string();
+    let users = read_to_string("/etc/passwd").unwrap_or_default();
+    let host = read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
 
+    // An entry has the form `name:password:id:...`.
+    let id = rustix::process::getuid().as_raw().to_string();
     let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&id));
     let user = entry.and_then(|line| line.split(':').next()).unwrap_or(&id);
-    format!("{user}@{}", read("/proc/sys/kernel/hostname").trim())
+    format!("{user}@{}", host.trim())
 }
 
+/// Sends the request over the result of [`connect`].
 async fn exchange(
     cluster: &RpcClient,
     connection: Result<RpcConnection, RpcError>,
     request: &Request,
     max_wait: Duration,
-) -> Result<Answer, (Failure, RpcError)> {
-    let connection = connection.map_err(|error| (Failure::Unreachable, error))?;
+) -> Result<Answer, Failure> {
+    let connection =
+        connection.map_err(|error| Failure { kind: FailureKind::Unreachable, error })?;
     let call = async {
+        // The history records who has asked for a change. Without TLS, no certificate tells that.
         if cluster.tls().is_none() && request.change().is_some() {
             connection.call(&Request::Introduce { administrator: local_user() }).await?;
         }
         connection.call(request).await
     };
 
-    let answer = timeout(max_wait, call).await;
-    answer
-        .map_err(|_| (Failure::Unanswered, RpcError::Timeout { limit: max_wait }))?
-        .map_err(|error| (Failure::of_call(&error), error))
+    match timeout(max_wait, call).await {
+        Ok(answer) => answer.map_err(|error| Failure { kind: FailureKind::of_call(&error), error }),
+        Err(_elapsed) => {
+            let error = RpcError::Timeout { limit: max_wait };
+            Err(Failure { kind: FailureKind::Unanswered, error })
+        }
+    }
+}
+
+/// One of the addresses at which the coordinator may be.
+struct Candidate {
+    /// Its position in the list.
+    index: usize,
+    address: String,
 }
 
 /// Sends a request to the first coordinator that serves; `address` is a comma-separated list.
@@ -125,8 +158,7 @@ async fn exchange(
 /// returned. A silent address hardly delays the next one, but only one has the request at a time.
 ///
 /// # Errors
-/// No coordinator answers. The error has the cause for each address, the most telling
-/// one first.
+/// No coordinator answers. The error has the cause for each address, the most informative first.
 pub async fn ask_coordinator(
     cluster: &RpcClient,
     address: &str,
@@ -135,44 +167,55 @@ pub async fn ask_coordinator(
 ) -> Result<Answer, Error> {
     let mut failures = Vec::new();
     let mut first_refusal = None;
-    let candidates = address.split(',').map(str::trim).filter(|candidate| !candidate.is_empty());
-    let mut waiting = candidates.map(str::to_owned).enumerate();
+    let mut candidates = address
+        .split(',')
+        .map(str::trim)
+        .filter(|address| !address.is_empty())
+        .enumerate()
+        .map(|(index, address)| Candidate { index, address: address.to_owned() });
     let mut dials = JoinSet::new();
 
-    // `outrigger_net::internals::first_success` does not fit here, because a connection is no success yet. If
-    // a standby accepts it and then refuses the request, the other attempts must still be running.
+    // `first_success` of the network crate does not fit here, because a connection is not yet a
+    // success. If a standby accepts it and then refuses the request, the other attempts must still
+    // be running.
     loop {
-        if let Some((place, candidate)) = waiting.next() {
+        if let Some(candidate) = candidates.next() {
             let cluster = cluster.clone();
             dials.spawn(async move {
-                (connect(&cluster, candidate.clone(), max_wait).await, place, candidate)
+                let connection = connect(&cluster, candidate.address.clone(), max_wait).await;
+                (candidate, connection)
             });
         }
 
         let Ok(dialled) = timeout(DIAL_DELAY, dials.join_next()).await else { continue };
-        let Some(Ok((connection, place, candidate))) = dialled else { break };
+        let Some(Ok((candidate, connection))) = dialled else { break };
         match exchange(cluster, connection, request, max_wait).await {
-            Ok(answer @ Answer::Denied(_)) => {
-                first_refusal.get_or_insert(answer);
+            Ok(refusal @ Answer::Denied(_)) => {
+                first_refusal.get_or_insert(refusal);
             }
             Ok(answer) => return Ok(answer),
-            Err((Failure::Agent, _)) => {
-                failures.push((Failure::Agent, place, candidate, "it is an agent".to_owned()));
-            }
-            Err((failure, error)) => failures.push((failure, place, candidate, error.to_string())),
+            Err(failure) => failures.push((candidate, failure)),
         }
     }
 
-    if let Some(answer) = first_refusal {
-        return Ok(answer);
-    }
+    first_refusal.ok_or_else(|| no_answer_error(address, failures))
+}
 
-    failures.sort();
-    let mut failures = failures.into_iter();
-    let none = || (Failure::Unreachable, 0, address.to_owned(), "no address given".to_owned());
-    let (failure, _, address, cause) = failures.next().unwrap_or_else(none);
-    let cause = failures.fold(cause, |all, (.., other, cause)| format!("{all}; {other}: {cause}"));
-    Err(Error::peer(address, "the request to the coordinator failed", cause, failure.advice()))
+/// Combines the failures at all `addresses`. The most informative one comes first, and chooses the
+/// advice.
+fn no_answer_error(addresses: &str, mut failures: Vec<(Candidate, Failure)>) -> Error {
+    const WHAT: &str = "the request to the coordinator failed";
+
+    failures.sort_by_key(|(candidate, failure)| (failure.kind, candidate.index));
+    let Some(((first, first_failure), others)) = failures.split_first() else {
+        return Error::peer(addresses, WHAT, "no address given", FailureKind::Unreachable.advice());
+    };
+
+    let mut causes = first_failure.cause();
+    for (candidate, failure) in others {
+        causes.push_str(&format!("; {}: {}", candidate.address, failure.cause()));
+    }
+    Error::peer(&first.address, WHAT, causes, first_failure.kind.advice())
 }
 
 /// Asks the coordinator where the replicas of a shard are.
@@ -183,7 +226,7 @@ pub async fn locate_shard(
     max_wait: Duration,
 ) -> Result<ShardLocation, RpcError> {
     match ask_coordinator_once(cluster, address, &Request::LookUp { shard }, max_wait).await? {
-        Answer::Location(place) => Ok(place),
+        Answer::Location(location) => Ok(location),
         Answer::Denied(Denial { text, .. }) => {
             Err(RpcError::Refused { reason: RefusalReason::Denied, text })
         }

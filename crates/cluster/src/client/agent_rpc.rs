@@ -1,5 +1,6 @@
 //! Client for agents: connects to one and sends a single request.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use outrigger_net::Role;
@@ -11,10 +12,23 @@ use outrigger_node::Error;
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_replica::internals::voters::Acceptor;
 use outrigger_wal::InstanceId;
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use crate::agent::{AgentRequest, AgentResponse};
 use crate::placement::CATALOG;
+
+/// Why an agent could not do what it was asked, in words for the administrator.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub struct AgentFailure(String);
+
+impl AgentFailure {
+    pub(crate) fn new(cause: impl Display) -> Self {
+        Self(cause.to_string())
+    }
+}
 
 /// The agent that a request is meant for.
 #[derive(Clone, Debug)]
@@ -42,7 +56,7 @@ impl AgentTarget {
         self.cluster.connect(&self.rpc_target()).await
     }
 
-    pub(crate) fn error(&self, cause: impl std::fmt::Display) -> Error {
+    pub(crate) fn error(&self, cause: impl Display) -> Error {
         let advice = "check that `outrigger agent` runs at this address, then repeat the command";
         Error::peer(self.addresses.join(", "), "the request to the agent failed", cause, advice)
     }
@@ -61,7 +75,7 @@ impl AgentTarget {
 /// What an agent has said about its vote.
 #[derive(Clone, Debug)]
 pub struct VoterAnswer {
-    /// `None` if it has no vote that works.
+    /// `None` if it has no vote, or one that cannot be read.
     pub vote: Option<Acceptor>,
     /// Its generation, and what it knows of later ones.
     pub generation_state: GenerationState,
@@ -73,21 +87,19 @@ pub async fn read_voters(
     agents: Vec<Vec<String>>,
     max_wait: Duration,
 ) -> Vec<VoterAnswer> {
-    let read = |addresses: Vec<String>| {
-        let agent = AgentTarget::at(cluster, &addresses);
-        async move {
-            match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
-                Ok(AgentResponse::Voted { body, generation_state }) => {
-                    let vote = body.and_then(|body| Acceptor::decode(&body).ok());
-                    Some(VoterAnswer { vote, generation_state })
-                }
-                _ => None,
-            }
-        }
-    };
-
-    let requests: JoinSet<_> = agents.into_iter().map(read).collect();
+    let requests: JoinSet<_> = agents
+        .iter()
+        .map(|addresses| read_voter(AgentTarget::at(cluster, addresses), max_wait))
+        .collect();
     requests.join_all().await.into_iter().flatten().collect()
+}
+
+async fn read_voter(agent: AgentTarget, max_wait: Duration) -> Option<VoterAnswer> {
+    let response = ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await.ok()?;
+    let AgentResponse::Voted { body, generation_state } = response else { return None };
+
+    let vote = body.and_then(|body| Acceptor::decode(&body).ok());
+    Some(VoterAnswer { vote, generation_state })
 }
 
 /// Sends one request to an agent, and waits at most `max_wait` for the response.

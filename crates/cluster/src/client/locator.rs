@@ -65,6 +65,37 @@ pub struct Locator {
     _running: Arc<oneshot::Sender<Infallible>>,
 }
 
+/// Why a lookup has no result yet.
+#[derive(Debug, thiserror::Error)]
+enum LookupError {
+    #[error("{reason}")]
+    Rejected { reason: String },
+    #[error("no acting coordinator answers")]
+    NoCoordinator,
+    #[error("the routes have not changed")]
+    SameRoutes,
+    #[error("the cluster has no shard {0}")]
+    NoShard(ShardId),
+    #[error("the primary of shard {0} is down, or has announced no client address")]
+    NoPrimary(ShardId),
+    #[error("shard {} still has its primary {}", .0.shard, .0.addresses.join(","))]
+    SamePrimary(Primary),
+}
+
+impl LookupError {
+    /// Returns the kind of the error once the time limit has passed.
+    const fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Rejected { .. } => ErrorKind::Refused,
+            Self::NoCoordinator => ErrorKind::Unreachable,
+            Self::SameRoutes | Self::NoShard(_) | Self::NoPrimary(_) | Self::SamePrimary(_) => {
+                ErrorKind::Timeout
+            }
+        }
+    }
+}
+
+/// What a locator has learned from the coordinators.
 #[derive(Default, Debug)]
 struct Known {
     routes: Routes,
@@ -100,6 +131,7 @@ impl Known {
             }
         };
 
+        // A deposed coordinator confirms only older routes, which says nothing about ours.
         if version == self.routes.known_version() {
             self.confirmed = Some(Confirmation { at: now, address: address.to_owned() });
             self.rejection = None;
@@ -110,22 +142,28 @@ impl Known {
         self.failures.insert(address.to_owned(), failure.clone());
 
         // An address may have been reused, which does not matter while our own coordinator answers.
-        let is_following = self.confirmed.as_ref().is_some_and(|last| {
-            !self.failures.contains_key(&last.address)
-                && now.duration_since(last.at) < 3 * CONFIRM_INTERVAL
-        });
-        if !is_following && let Some(rejection) = describe_rejection(&failure) {
+        if !self.hears_coordinator(now)
+            && let Some(rejection) = describe_rejection(&failure)
+        {
             self.rejection = Some(format!("{address} {rejection}"));
         }
     }
 
+    /// Returns whether a coordinator has lately confirmed the routes, and is still connected.
+    fn hears_coordinator(&self, now: Instant) -> bool {
+        self.confirmed.as_ref().is_some_and(|last| {
+            !self.failures.contains_key(&last.address)
+                && now.duration_since(last.at) < 3 * CONFIRM_INTERVAL
+        })
+    }
+
     /// Returns the routes, or why there are none to give out.
-    fn routes(&self) -> Result<&Routes, (ErrorKind, String)> {
-        if let Some(rejection) = &self.rejection {
-            return Err((ErrorKind::Refused, rejection.clone()));
+    fn routes(&self) -> Result<&Routes, LookupError> {
+        if let Some(reason) = &self.rejection {
+            return Err(LookupError::Rejected { reason: reason.clone() });
         }
         if self.routes.known_version().is_none() {
-            return Err((ErrorKind::Unreachable, "no acting coordinator answers".to_owned()));
+            return Err(LookupError::NoCoordinator);
         }
         Ok(&self.routes)
     }
@@ -183,6 +221,7 @@ impl Locator {
         let handle = runtime.handle().clone();
         let (running, dropped) = oneshot::channel();
         spawn_thread("locator", move || {
+            // The runtime runs until the last clone of the locator has dropped the sender.
             let Err(_) = runtime.block_on(dropped);
 
             // The certificate is renewed for as long as this value exists.
@@ -227,7 +266,7 @@ impl Locator {
     pub async fn changed(&self, seen: &Routes) -> Result<Routes, Error> {
         self.wait(|routes| {
             if routes.shards == seen.shards {
-                return Err("the routes have not changed".to_owned());
+                return Err(LookupError::SameRoutes);
             }
             Ok(routes.clone())
         })
@@ -254,8 +293,7 @@ impl Locator {
         self.wait(|routes| {
             let primary = find_primary(routes, seen.shard)?;
             if primary == *seen {
-                let addresses = seen.addresses.join(",");
-                return Err(format!("shard {} still has its primary {addresses}", seen.shard));
+                return Err(LookupError::SamePrimary(primary));
             }
             Ok(primary)
         })
@@ -290,24 +328,21 @@ impl Locator {
         BlockingLocator(self)
     }
 
-    /// Waits until `find` succeeds. Its error says what is missing.
-    async fn wait<T>(&self, find: impl Fn(&Routes) -> Result<T, String>) -> Result<T, Error> {
-        let look =
-            |known: &Known| find(known.routes()?).map_err(|missing| (ErrorKind::Timeout, missing));
-
+    /// Waits until `find` succeeds on the latest routes.
+    async fn wait<T>(&self, find: impl Fn(&Routes) -> Result<T, LookupError>) -> Result<T, Error> {
         let mut receiver = self.known.clone();
-        let found = receiver.wait_for(|known| look(known).is_ok());
+        let found = receiver.wait_for(|known| known.routes().and_then(&find).is_ok());
         let known = match tokio::time::timeout(self.timeout, found).await {
             Ok(Ok(known)) => known,
             _ => self.known.borrow(),
         };
 
-        look(&known).map_err(|(kind, missing)| {
-            let mut message = format!("after {:?}, {missing}", self.timeout);
+        known.routes().and_then(&find).map_err(|error| {
+            let mut message = format!("after {:?}, {error}", self.timeout);
             for (address, failure) in &known.failures {
                 message.push_str(&format!("; {address}: {failure}"));
             }
-            Error::new(kind, message)
+            Error::new(error.kind(), message)
         })
     }
 }
@@ -345,16 +380,14 @@ impl BlockingLocator<'_> {
     }
 }
 
-fn find_primary(routes: &Routes, shard: ShardId) -> Result<Primary, String> {
+fn find_primary(routes: &Routes, shard: ShardId) -> Result<Primary, LookupError> {
     if !routes.shards.contains_key(&shard) {
-        return Err(format!("the cluster has no shard {shard}"));
+        return Err(LookupError::NoShard(shard));
     }
-
-    routes.primary(shard).ok_or_else(|| {
-        format!("the primary of shard {shard} is down, or has announced no client address")
-    })
+    routes.primary(shard).ok_or(LookupError::NoPrimary(shard))
 }
 
+/// Follows the routes of one coordinator or standby, and reconnects after each failure.
 async fn keep_watching(client: RpcClient, address: String, known: watch::Sender<Known>) {
     loop {
         let Err(failure) = watch_routes(&client, &address, &known).await;
@@ -405,7 +438,7 @@ mod tests {
     }
 
     fn error_kind(known: &Known) -> Option<ErrorKind> {
-        known.routes().err().map(|(kind, _)| kind)
+        known.routes().err().map(|error| error.kind())
     }
 
     #[test]

@@ -12,9 +12,9 @@ use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::agent_rpc::{AgentTarget, ask_agent};
+use super::agent_rpc::{AgentFailure, AgentTarget, ask_agent};
 
-/// How long an address may be silent before it counts as vacant.
+/// How long an address may be silent before we assume that no agent is there.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request about an agent's machine. Each is answered by a [`MachineReport`].
@@ -44,7 +44,7 @@ pub enum MachineRequest {
 derive_encoding!(MachineRequest);
 
 impl Call for MachineRequest {
-    type Response = Result<MachineReport, String>;
+    type Response = Result<MachineReport, AgentFailure>;
 
     const SERVICES: &'static [Service] = &[Service::DescribeMachine, Service::MoveMachine];
 
@@ -70,7 +70,7 @@ pub struct MachineReport {
     pub quarantine_reason: Option<String>,
     /// Whether another machine has answered as its host.
     pub is_copy: bool,
-    /// What the addresses of the requested host mean on this machine.
+    /// The IP addresses to which this machine resolves the names of the requested host.
     pub resolved: Vec<IpAddr>,
     /// The agents of the cluster that answer at the addresses which this one has recorded.
     pub neighbours: Vec<Neighbour>,
@@ -101,15 +101,14 @@ pub async fn find_neighbours(
     cluster: &RpcClient,
     addresses: impl IntoIterator<Item = String>,
 ) -> Vec<Neighbour> {
-    let probe = |address: String| {
-        let agent = AgentTarget::at(cluster, std::slice::from_ref(&address));
-        async move {
-            let request = MachineRequest::Describe { resolve: None };
-            let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
-            Some(Neighbour { address, incarnation: report.incarnation? })
-        }
-    };
-
-    let probes: JoinSet<_> = addresses.into_iter().map(probe).collect();
+    let probes: JoinSet<_> =
+        addresses.into_iter().map(|address| find_neighbour(cluster.clone(), address)).collect();
     probes.join_all().await.into_iter().flatten().collect()
+}
+
+async fn find_neighbour(cluster: RpcClient, address: String) -> Option<Neighbour> {
+    let agent = AgentTarget::at(&cluster, std::slice::from_ref(&address));
+    let request = MachineRequest::Describe { resolve: None };
+    let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
+    Some(Neighbour { address, incarnation: report.incarnation? })
 }

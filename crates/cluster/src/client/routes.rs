@@ -1,11 +1,14 @@
-//! Where the clients of an embedder's program find each shard, and the request that waits for news.
+//! Where the clients of an embedder's program find each shard, and how they learn of changes.
+//!
+//! A client keeps a [`WatchRoutes`] request waiting at the coordinator, which answers it as soon as
+//! it has newer routes. Versions order the routes of all coordinators, so a deposed one is ignored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::internals::ConnectionId;
-use outrigger_net::internals::rpc::{Call, ClientHandle, Service, Services};
+use outrigger_net::internals::rpc::{Call, ClientHandle, Reply, Service, Services};
 use outrigger_net::{RefusalReason, derive_encoding};
 use outrigger_wal::{ClusterId, ShardId};
 use parking_lot::Mutex;
@@ -57,7 +60,8 @@ impl Routes {
             return;
         }
 
-        // A primary serves on without a connection to the coordinator, as after an activation.
+        // A coordinator knows the addresses only of the instances that are connected to it. A primary
+        // keeps serving without that connection, so its addresses hold until its epoch ends.
         if received.version.generation == self.version.generation {
             for (shard, route) in &mut received.shards {
                 if let Some(known) = self.shards.remove(shard)
@@ -105,7 +109,7 @@ pub(crate) struct RoutesVersion {
 }
 
 /// Asks for routes that are newer than `known`. The response waits until there are some, or
-/// until the acting coordinator confirms `known`. So that of a standby comes with its activation.
+/// until the acting coordinator confirms `known`. A standby answers only once it is activated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WatchRoutes {
     /// `None` if the client has no routes yet.
@@ -142,6 +146,7 @@ impl RoutesPublisher {
     pub(crate) fn publish(&self, routes: Option<Routes>) {
         self.0.send_if_modified(|published| {
             let Some(mut routes) = routes else {
+                // A standby has nothing to tell, so the waiting clients are not woken.
                 *published = Routes::default();
                 return false;
             };
@@ -157,66 +162,76 @@ impl RoutesPublisher {
         });
     }
 
+    /// Returns the handler of [`WatchRoutes`], which serves at most `max_clients` connections.
     pub(crate) fn services(&self, max_clients: usize) -> Services {
-        let published = self.0.subscribe();
-        let places = Places::default();
-        Services::default().serve(move |WatchRoutes { known }, reply| {
-            // LIMIT: without TLS the listener takes locators for administrators, and they must not
-            // use up the connections that it keeps for instances.
-            let Some(place) = places.find_or_take(reply.caller(), max_clients) else {
-                // `Denied` would make the locator withhold the routes that it has.
-                let text = format!("{max_clients} clients wait for routes already");
-                return reply.caller().refuse(RefusalReason::NotReady, text);
-            };
-            let Ok(waiting) = place.try_acquire_owned() else {
-                let text = "this connection has asked for routes already".to_owned();
-                return reply.caller().refuse(RefusalReason::UnexpectedMessage, text);
-            };
-
-            let published = published.clone();
-            tokio::spawn(async move {
-                let caller = reply.caller().clone();
-                tokio::select! {
-                    Some(update) = wait_for_update(published, known) => {
-                        drop(waiting);
-                        reply.send(&update);
-                    }
-                    () = caller.closed() => {}
-                }
-            });
-        })
+        let watchers =
+            Watchers { published: self.0.subscribe(), max_clients, slots: Arc::default() };
+        Services::default().serve(move |request: WatchRoutes, reply| watchers.serve(request, reply))
     }
 }
 
-/// The connections that may wait for routes, each with one request at a time. A connection keeps its
-/// place until it closes, so that a newcomer cannot take it between two requests.
-#[derive(Clone, Default)]
-struct Places(Arc<Mutex<BTreeMap<ConnectionId, Arc<Semaphore>>>>);
+/// The connections that wait for routes.
+struct Watchers {
+    published: watch::Receiver<Routes>,
+    max_clients: usize,
+    /// A slot permits one request at a time. A connection keeps its slot until it closes, so that a
+    /// newcomer cannot take it between two requests.
+    slots: Arc<Mutex<BTreeMap<ConnectionId, Arc<Semaphore>>>>,
+}
 
-impl Places {
-    fn find_or_take(&self, caller: &ClientHandle, limit: usize) -> Option<Arc<Semaphore>> {
-        let mut taken = self.0.lock();
-        if let Some(place) = taken.get(&caller.id()) {
-            return Some(Arc::clone(place));
+impl Watchers {
+    fn serve(&self, request: WatchRoutes, reply: Reply<WatchRoutes>) {
+        // LIMIT: without TLS the listener takes locators for administrators, and they must not use
+        // up the connections that it keeps for instances.
+        let Some(slot) = self.slot_of(reply.caller()) else {
+            // `Denied` would make the locator withhold the routes that it has.
+            let text = format!("{} clients wait for routes already", self.max_clients);
+            return reply.caller().refuse(RefusalReason::NotReady, text);
+        };
+        let Ok(permit) = slot.try_acquire_owned() else {
+            let text = "this connection has asked for routes already".to_owned();
+            return reply.caller().refuse(RefusalReason::UnexpectedMessage, text);
+        };
+
+        let published = self.published.clone();
+        tokio::spawn(async move {
+            let caller = reply.caller().clone();
+            tokio::select! {
+                Some(update) = wait_for_update(published, request.known) => {
+                    // ORDER: the client sends its next request as soon as it has the answer.
+                    drop(permit);
+                    reply.send(&update);
+                }
+                () = caller.closed() => {}
+            }
+        });
+    }
+
+    /// Returns the slot of a connection, or `None` if it has none and all are taken.
+    fn slot_of(&self, caller: &ClientHandle) -> Option<Arc<Semaphore>> {
+        let mut taken = self.slots.lock();
+        if let Some(slot) = taken.get(&caller.id()) {
+            return Some(Arc::clone(slot));
         }
-        if taken.len() >= limit {
+        if taken.len() >= self.max_clients {
             return None;
         }
 
-        let place = Arc::new(Semaphore::new(1));
-        taken.insert(caller.id(), Arc::clone(&place));
+        let slot = Arc::new(Semaphore::new(1));
+        taken.insert(caller.id(), Arc::clone(&slot));
 
-        let places = self.clone();
+        let slots = Arc::clone(&self.slots);
         let caller = caller.clone();
         tokio::spawn(async move {
             caller.closed().await;
-            places.0.lock().remove(&caller.id());
+            slots.lock().remove(&caller.id());
         });
-        Some(place)
+        Some(slot)
     }
 }
 
-/// Returns `None` when the coordinator exits.
+/// Waits for routes that are newer than `known`, or until `known` can be confirmed. Returns `None`
+/// when the coordinator exits.
 async fn wait_for_update(
     mut published: watch::Receiver<Routes>,
     known: Option<RoutesVersion>,

@@ -32,6 +32,7 @@ use crate::agent::{
 };
 use crate::archive::restore::RestoreCall;
 use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
+use crate::client::agent_rpc::AgentFailure;
 use crate::client::machine_rpc::MachineRequest;
 use crate::config::AgentConfig;
 use crate::daemon::EVENT_TARGET;
@@ -221,7 +222,7 @@ fn services(
         .serve(move |RestoreCall(job), reply| {
             let restores = Arc::clone(&restores);
             tokio::task::spawn_blocking(move || {
-                reply.send(&restores.lock().answer(job).map_err(|error| error.to_string()));
+                reply.send(&restores.lock().answer(job).map_err(AgentFailure::new));
             });
         })
         .serve(move |request, reply| match request {

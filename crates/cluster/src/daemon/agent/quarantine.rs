@@ -18,6 +18,7 @@ use super::machine::Evidence;
 use super::{AgentEvent, AgentLoop};
 use crate::agent::{AgentInput, AgentState, InstanceSpec};
 use crate::archive::InstanceArchive;
+use crate::client::agent_rpc::AgentFailure;
 use crate::client::machine_rpc::{MachineReport, MachineRequest};
 use crate::daemon::coordinator::copied_from_path;
 use crate::small_file;
@@ -75,7 +76,7 @@ impl AgentLoop {
                 self.assign_to_cluster(cluster).map(|()| self.machine.report(None))
             }
         };
-        reply.send(&report.map_err(|error| error.to_string()));
+        reply.send(&report.map_err(AgentFailure::new));
     }
 
     /// Answers from another task, because a silent address takes seconds to time out.

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::command::{self, SegmentProgram};
 use super::data_dirs::DataDirs;
 use crate::archive::restore::{HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, Task};
+use crate::client::agent_rpc::AgentFailure;
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::ExitReport;
 use crate::small_file::{load, save};
@@ -149,7 +150,7 @@ struct TaskState {
 
 impl TaskState {
     fn finish(&mut self, outcome: Result<(), TaskError>) {
-        self.progress.outcome = Some(outcome.map_err(|error| error.to_string()));
+        self.progress.outcome = Some(outcome.map_err(AgentFailure::new));
     }
 }
 
