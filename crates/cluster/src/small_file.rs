@@ -29,12 +29,14 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error>
 
 /// Replaces a file atomically and durably.
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> Result<(), Error> {
-    let failed = |cause| Error::file("cannot be written", path, cause);
-    let bytes = encode(value).map_err(|error| failed(io::Error::other(error)))?;
+    write(path, value).map_err(|cause| Error::file("cannot be written", path, cause))
+}
 
+fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let bytes = encode(value).map_err(io::Error::other)?;
     let new = path.with_extension("new");
-    write_private(&new, bytes).map_err(failed)?;
-    replace(&new, path).map_err(|error| failed(io::Error::other(error)))
+    write_private(&new, bytes)?;
+    replace(&new, path).map_err(io::Error::other)
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Result<Bytes, CodecError> {

@@ -24,7 +24,8 @@ use outrigger_net::RefusalReason;
 use outrigger_net::internals::rpc::{ClientHandle, Service, Services};
 use outrigger_node::internals::RebuildOptions;
 use outrigger_node::{Error, ErrorKind, ReplicatedState, StateHandle};
-use outrigger_replica::{Replica, StateStore, Status};
+use outrigger_replica::internals::catch_panic;
+use outrigger_replica::{Replica, StateStore, Status, StoreError};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -32,7 +33,7 @@ use serde::Serialize;
 use crate::archive::restore;
 use crate::config::InstanceConfig;
 use crate::daemon::signals::{self, Stop};
-use crate::daemon::{StartMode, exit_report, instance};
+use crate::daemon::{StartMode, exit_report, instance, rebuild};
 use crate::service::announcer::Announcer;
 use crate::service::application::{Application, ApplicationRequests};
 
@@ -103,19 +104,13 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         // The agent looks for these bytes in the executable.
         std::hint::black_box(crate::daemon::instance_program::MARK);
 
-        let command = Arguments::of_this_process()?;
-        Some(match command.run(Arc::new(options), serve) {
+        let arguments = Arguments::of_this_process()?;
+        Some(match arguments.run(Arc::new(options), serve) {
             Ok(Stop::Terminated) => ExitCode::SUCCESS,
             Ok(Stop::Interrupted) => ExitCode::from(130),
             Err(error) => {
-                if let Some(report) = exit_report::requested_exit_report(&error) {
-                    print_json(&report);
-                }
-
-                tracing::error!(
-                    %error,
-                    "the instance has stopped; see `outrigger state -e`"
-                );
+                print_exit_report(&error);
+                tracing::error!(%error, "the instance has stopped; see `outrigger state -e`");
                 ExitCode::from(2)
             }
         })
@@ -189,18 +184,39 @@ impl<S: ReplicatedState> ClusterInstance<S> {
 /// # Errors
 /// The file with the agent's instructions cannot be read.
 pub fn instance_data_dir() -> Result<Option<PathBuf>, Error> {
-    let Some(command) = Arguments::of_this_process() else { return Ok(None) };
-    if command.restores {
-        return restore::Task::data_dir(&command.config).map(Some);
-    }
-    Ok(Some(InstanceConfig::read(&command.config)?.data_dir))
+    let Some(arguments) = Arguments::of_this_process() else { return Ok(None) };
+    let dir = match arguments.command {
+        Command::Restore => restore::Task::data_dir(&arguments.config)?,
+        Command::Instance | Command::Rebuild => InstanceConfig::read(&arguments.config)?.data_dir,
+    };
+    Ok(Some(dir))
 }
 
-/// Command line that an agent passes.
+/// What an agent has started the program for.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+enum Command {
+    #[default]
+    Instance,
+    Rebuild,
+    Restore,
+}
+
+impl Command {
+    fn parse(word: &str) -> Option<Self> {
+        match word {
+            "instance" => Some(Self::Instance),
+            "rebuild" => Some(Self::Rebuild),
+            restore::RESTORE_COMMAND => Some(Self::Restore),
+            _ => None,
+        }
+    }
+}
+
+/// The command line that an agent passes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Arguments {
-    rebuilds: bool,
-    restores: bool,
+    command: Command,
+    /// The file with the instance's configuration, or with the task of a restore.
     config: PathBuf,
     init: bool,
     repair: bool,
@@ -223,18 +239,13 @@ impl Arguments {
 
     /// Returns `None` if the arguments contain no command of an agent.
     fn parse(arguments: &[String]) -> Option<Self> {
-        // The program's own arguments may contain these words, too.
-        let position = arguments.windows(2).rposition(|pair| {
-            matches!(pair[0].as_str(), "instance" | "rebuild" | restore::RESTORE_COMMAND)
-                && pair[1] == "--config"
-        })?;
+        // The program's own arguments come first and may contain these words too, so the last match
+        // counts.
+        let position = arguments
+            .windows(2)
+            .rposition(|pair| Command::parse(&pair[0]).is_some() && pair[1] == "--config")?;
         let mut rest = arguments[position..].iter();
-        let command = rest.next()?;
-        let mut parsed = Self {
-            rebuilds: command == "rebuild",
-            restores: command == restore::RESTORE_COMMAND,
-            ..Self::default()
-        };
+        let mut parsed = Self { command: Command::parse(rest.next()?)?, ..Self::default() };
 
         while let Some(option) = rest.next() {
             match option.as_str() {
@@ -263,40 +274,51 @@ impl Arguments {
             signals::die_with(parent)?;
         }
 
-        if self.restores {
-            restore::run_restore(
-                &self.config,
-                &|directory| Ok(S::driven(Arc::new(S::open_store(directory, &options)?))),
-                None,
-            )?;
-            return Ok(Stop::Terminated);
+        match self.command {
+            Command::Instance => self.run_instance(&options, Box::new(serve)),
+            Command::Rebuild => {
+                let config = self.read_config()?;
+                rebuild::run_rebuild(&config, &self.rebuild_options::<S>(&config, options))
+            }
+            Command::Restore => {
+                restore::run_restore(
+                    &self.config,
+                    &|dir| Ok(S::driven(Arc::new(S::open_store(dir, &options)?))),
+                    None,
+                )?;
+                Ok(Stop::Terminated)
+            }
         }
+    }
 
+    fn read_config(&self) -> Result<InstanceConfig, Error> {
         let config = InstanceConfig::read(&self.config)?;
         if !config.has_embedders_program {
-            // Its coordinator would try to move rows, and its archive would count as one of rows.
+            // The coordinator would try to move key-value rows between the shards, and the archive
+            // would be marked as one of the key-value store.
             let cause = "the agent has started an embedder's program in a key-value cluster";
             return Err(Error::new(ErrorKind::Config, cause)
                 .with_advice("create the cluster with `program` in the cluster file"));
         }
+        Ok(config)
+    }
 
-        if self.rebuilds {
-            return crate::daemon::rebuild::run_rebuild(
-                &config,
-                &self.rebuild_options::<S>(&config, options),
-            );
-        }
-
-        let serve: Arc<Mutex<Option<Serve<S>>>> = Arc::new(Mutex::new(Some(Box::new(serve))));
-        let open = |directory: &Path, _: &InstanceConfig| {
-            let store = Arc::new(S::open_store(directory, &options)?);
-            let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
-            let store = S::driven(store);
-            let store_hooks = Some(Arc::clone(&store) as _);
-            Ok(Application { store, store_hooks, requests: Arc::new(requests), follow_marks: None })
-        };
+    fn run_instance<S: ReplicatedState>(
+        &self,
+        options: &Arc<S::Options>,
+        serve: Serve<S>,
+    ) -> Result<Stop, Error> {
+        let config = self.read_config()?;
         let mode = if self.init { StartMode::Init } else { StartMode::Existing };
-        instance::run_instance(&config, &self.config, mode, None, &open, |_| {})
+        let serve = Arc::new(Mutex::new(Some(serve)));
+        instance::run_instance(
+            &config,
+            &self.config,
+            mode,
+            None,
+            &|dir, _config| open_application(dir, options, Arc::clone(&serve)),
+            |_address| {},
+        )
     }
 
     fn rebuild_options<S: ReplicatedState>(
@@ -324,6 +346,19 @@ impl Arguments {
     }
 }
 
+fn open_application<S: ReplicatedState>(
+    dir: &Path,
+    options: &Arc<S::Options>,
+    serve: PendingServe<S>,
+) -> Result<Application, StoreError> {
+    let store = Arc::new(S::open_store(dir, options)?);
+    let requests = Arc::new(Requests { store: Arc::clone(&store), serve });
+    let store = S::driven(store);
+    let store_hooks = Some(Arc::clone(&store) as _);
+    Ok(Application { store, store_hooks, requests, follow_marks: None })
+}
+
+/// The progress of a rebuild, as the agent reads it.
 #[derive(Serialize)]
 struct ProgressLine {
     done_bytes: u64,
@@ -336,60 +371,79 @@ fn print_json(value: &impl Serialize) {
     drop(writeln!(io::stdout().lock(), "{line}"));
 }
 
+/// Tells the agent why this process is about to exit.
+fn print_exit_report(error: &Error) {
+    if let Some(report) = exit_report::requested_exit_report(error) {
+        print_json(&report);
+    }
+}
+
+/// The embedder's function that serves its clients.
 type Serve<S> = Box<dyn FnOnce(ClusterInstance<S>) -> io::Result<()> + Send>;
 
-/// The requests at the instance's port. The embedder's clients use another one.
+/// Holds that function until the replica is open. It is shared because the application may be
+/// opened twice: first to admit the replica to a new generation, and then to run it.
+type PendingServe<S> = Arc<Mutex<Option<Serve<S>>>>;
+
+/// The requests at the instance's port. The embedder's clients use another port.
 struct Requests<S: ReplicatedState> {
     store: Arc<S::Store>,
-    serve: Arc<Mutex<Option<Serve<S>>>>,
+    serve: PendingServe<S>,
 }
 
 impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
     fn set_replica(&self, replica: &Replica, announcer: Announcer) {
+        let Some(serve) = self.serve.lock().take() else { return };
         let replica = replica.clone();
         let store = Arc::clone(&self.store);
-        let Some(serve) = self.serve.lock().take() else { return };
+
         let thread = std::thread::Builder::new().name("serve".to_owned());
-        let serve = move || {
-            let handle =
-                StateHandle::of_replica(replica.clone(), store).map_err(io::Error::other)?;
-            serve(ClusterInstance { announcer, replica, handle })
-        };
-        let serve_or_exit = move || {
-            let cause = match outrigger_replica::internals::catch_panic(serve) {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => error.to_string(),
-                Err(text) => format!("the thread that serves clients has panicked: {text}"),
-            };
+        let spawned = thread.spawn(move || {
+            serve_or_exit(move || {
+                let handle =
+                    StateHandle::of_replica(replica.clone(), store).map_err(io::Error::other)?;
+                serve(ClusterInstance { announcer, replica, handle })
+            });
+        });
 
+        if let Err(error) = spawned {
             tracing::error!(
-                %cause,
-                "this instance cannot serve clients any more, and exits; a mirror takes over, see \
-                 `outrigger state -e`"
+                %error,
+                "the thread that serves clients cannot be started; check the process limit \
+                 (ulimit -u)"
             );
-
-            let error = Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}"));
-            if let Some(report) = exit_report::requested_exit_report(&error) {
-                print_json(&report);
-            }
-
-            // Everything that was acknowledged is durable. A mirror takes over at once.
-            std::process::exit(1);
-        };
-
-        if let Err(error) = thread.spawn(serve_or_exit) {
-            tracing::error!(%error, "the thread that serves clients cannot be started; check the \
-                                     process limit (ulimit -u)");
         }
     }
 
     fn services(self: Arc<Self>) -> Services {
-        let refuse = |caller: &ClientHandle, _, _| {
-            let text = "an embedder's program serves this content, not the key-value store";
-            caller.refuse(RefusalReason::NoSuchService, text.to_owned());
-        };
-        Services::default().serve_encoded(Service::Rows, Arc::new(refuse))
+        Services::default().serve_encoded(
+            Service::Rows,
+            Arc::new(|caller: &ClientHandle, _op, _body| {
+                let text = "an embedder's program serves this content, not the key-value store";
+                caller.refuse(RefusalReason::NoSuchService, text.to_owned());
+            }),
+        )
     }
+}
+
+/// Runs the embedder's server, and exits the process if it fails or panics. Otherwise the instance
+/// would go on answering heartbeats and remain the primary, although no client can reach it.
+fn serve_or_exit(serve: impl FnOnce() -> io::Result<()>) {
+    let cause = match catch_panic(serve) {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(panic) => format!("the thread that serves clients has panicked: {panic}"),
+    };
+
+    tracing::error!(
+        %cause,
+        "this instance cannot serve clients any more, and exits; a mirror takes over, see \
+         `outrigger state -e`"
+    );
+    print_exit_report(&Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}")));
+
+    // No clean shutdown is needed, because everything that was acknowledged is durable.
+    std::process::exit(1);
 }
 
 #[cfg(test)]
@@ -410,7 +464,7 @@ mod tests {
         let rebuild = "accounts rebuild --config a.toml --repair --from a:1,b:2 --progress json \
                        --max-rate 7 --die-with 9";
         let expected = Arguments {
-            rebuilds: true,
+            command: Command::Rebuild,
             config: "a.toml".into(),
             repair: true,
             from: vec!["a:1".to_owned(), "b:2".to_owned()],

@@ -1,12 +1,18 @@
 //! An instance's client of the coordinator: one connection, re-established whenever it is lost.
 //!
-//! No call waits. Messages that cannot be sent are dropped, because the replica core asks again. A
-//! reported truncation is repeated on each new connection while its epoch is current. The
-//! coordinator keeps reports only in memory until a configuration change records them.
+//! The coordinator is the replica's [`ConfigStore`]. The replica's reads, proposals and reports go
+//! out over this connection, and each recorded configuration comes back over it. That is how a mirror
+//! learns that it has been promoted. The instance dials the coordinator and the standby in turn, and
+//! only the one that serves accepts it.
+//!
+//! No call waits. A message that cannot be sent is dropped, because the replica asks again. The
+//! exception is the report of a truncation: the coordinator keeps reports only in memory until a
+//! configuration records them, so it is repeated on each new connection while its epoch is current.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use outrigger_net::internals::rpc::{Encoding, Service, path_failover};
 use outrigger_net::internals::{
     Dialer, LocalIdentity, Outbox, PathOptions, PeerEvent, TransportConfig, check_welcome, dial,
@@ -32,9 +38,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// handshake: the host may be far away. The next address is tried long before that.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// When an address is given up in favour of another one. The coordinator keeps a connection to each
-/// instance and must answer on all of them. Half a second of silence and two round trips suffice if
-/// a serving coordinator answers at another address.
+/// Returns when an address is given up in favour of another one: after half a second of silence and
+/// two round trips, provided that a serving coordinator answers at the other address.
 fn path_options() -> PathOptions {
     PathOptions::default()
         .with_quiet(Duration::from_millis(200))
@@ -53,20 +58,73 @@ pub(crate) struct CoordinatorClient {
 struct State {
     config_sink: Option<ConfigSink>,
     connection: Option<CoordinatorConnection>,
+    /// The id of the last request.
     last_op: u64,
+    /// The newest version of the configuration that the replica knows of.
     version: ConfigVersion,
+    /// The version of the configuration that it holds, which its `Hello` names. This is lower if a
+    /// primary has told it only the number of a newer one.
     held_version: ConfigVersion,
+    /// The highest coordinator epoch that was seen.
     coordinator_epoch: u64,
     /// The coordinator epoch that was accepted durably. Reports carry this one.
     durable_coordinator_epoch: u64,
-    truncation: Option<(Epoch, Message)>,
+    truncation: Option<TruncationReport>,
     client_addresses: Vec<String>,
+}
+
+/// The report of a truncation, which is repeated on each new connection.
+struct TruncationReport {
+    epoch: Epoch,
+    message: Message,
 }
 
 impl State {
     /// Returns the connection if the coordinator has accepted it.
     fn open_connection(&self) -> Option<&CoordinatorConnection> {
         self.connection.as_ref().filter(|connection| connection.is_open)
+    }
+
+    /// Sends the message that `message` builds from a new request id, if there is a connection.
+    fn send(&mut self, epoch: Epoch, message: impl FnOnce(u64) -> Message) {
+        self.last_op += 1;
+        let Some(connection) = self.open_connection() else { return };
+
+        let envelope = Envelope {
+            epoch,
+            version: self.version,
+            coordinator_epoch: self.coordinator_epoch,
+            ..connection.envelope
+        };
+        connection.send(&envelope, &message(self.last_op));
+    }
+
+    /// Sends a report. It proves that this replica follows a coordinator (S8), so it carries the
+    /// coordinator epoch that was accepted durably, not the latest one received.
+    fn send_report(&self, epoch: Epoch, report: &Message) {
+        let Some(connection) = self.open_connection() else { return };
+
+        let envelope = Envelope {
+            epoch,
+            version: self.version,
+            coordinator_epoch: self.durable_coordinator_epoch,
+            ..connection.envelope
+        };
+        connection.send(&envelope, report);
+    }
+
+    fn request_config(&mut self) {
+        self.send(Epoch::NONE, |op| Message::ReadConfig { op });
+    }
+
+    fn send_client_addresses(&mut self) {
+        let addresses = self.client_addresses.clone();
+        if !addresses.is_empty()
+            && let Ok(body) = (Request::Announce { addresses }).encode()
+        {
+            let service = Service::ClientAddress;
+            self.send(Epoch::NONE, |op| Message::Request { op, service, body });
+        }
     }
 }
 
@@ -75,7 +133,24 @@ struct CoordinatorConnection {
     /// The envelope of `hello`, from which those of later messages are derived.
     envelope: Envelope,
     hello: Message,
+    /// Whether the coordinator has answered with a valid `Welcome`.
     is_open: bool,
+}
+
+impl CoordinatorConnection {
+    fn send(&self, envelope: &Envelope, message: &Message) {
+        match encode_frame(envelope, message) {
+            Ok(head) => {
+                if self.outbox.try_send(head, Vec::new()).is_err() {
+                    tracing::debug!("the coordinator does not read; dropped a message");
+                }
+            }
+            Err(error) => tracing::error!(
+                %error,
+                "a message to the coordinator is too large for a frame; it was not sent"
+            ),
+        }
+    }
 }
 
 impl CoordinatorClient {
@@ -134,17 +209,7 @@ impl CoordinatorClient {
     pub(crate) fn announce(&self, addresses: Vec<String>) {
         let state = &mut *self.state.lock();
         state.client_addresses = addresses;
-        self.send_client_addresses(state);
-    }
-
-    fn send_client_addresses(&self, state: &mut State) {
-        let addresses = state.client_addresses.clone();
-        if !addresses.is_empty()
-            && let Ok(body) = (Request::Announce { addresses }).encode()
-        {
-            let service = Service::ClientAddress;
-            self.send(state, Epoch::NONE, |op| Message::Request { op, service, body });
-        }
+        state.send_client_addresses();
     }
 
     fn on_event(&self, event: PeerEvent) {
@@ -156,8 +221,10 @@ impl CoordinatorClient {
                     Some(error) => error.to_string(),
                     None => "it closed the connection".to_owned(),
                 };
-                tracing::info!(why = %reason, "lost the connection to the coordinator; \
-                                               reconnecting");
+                tracing::info!(
+                    why = %reason,
+                    "lost the connection to the coordinator; reconnecting"
+                );
                 self.state.lock().connection = None;
             }
             PeerEvent::Unreachable { address, error } => {
@@ -189,7 +256,7 @@ impl CoordinatorClient {
         };
 
         let connection = CoordinatorConnection { outbox, envelope, hello, is_open: false };
-        send(&connection, &envelope, &connection.hello);
+        connection.send(&envelope, &connection.hello);
         state.connection = Some(connection);
     }
 
@@ -197,21 +264,10 @@ impl CoordinatorClient {
         match message {
             Message::Welcome { .. } => self.on_welcome(envelope, &message),
             Message::Request { service: Service::DiskVerdict, body, .. } => {
-                if let (Ok(DiskVerdict(mirror)), Some(sink)) =
-                    (DiskVerdict::decode(&body), self.config_sink(envelope))
-                {
-                    sink.mirror_disk_failed(mirror);
-                }
+                self.on_disk_verdict(envelope, &body);
             }
-            Message::Request { op, service: Service::Heartbeat, body }
-                if self.is_for_this_connection(envelope) =>
-            {
-                if let Some(answer) = self.heartbeats.get()
-                    && let Some(body) = answer(&body)
-                {
-                    let response = |_| Message::Response { op, body };
-                    self.send(&mut self.state.lock(), Epoch::NONE, response);
-                }
+            Message::Request { op, service: Service::Heartbeat, body } => {
+                self.on_heartbeat_request(envelope, op, &body);
             }
             Message::ConfigUpdate { config: Some(config), .. }
             | Message::CompareAndSwapResult { current: config, .. } => {
@@ -243,6 +299,25 @@ impl CoordinatorClient {
         }
     }
 
+    /// Tells a primary that the coordinator has found the disk of its mirror to have failed.
+    fn on_disk_verdict(&self, envelope: &Envelope, body: &Bytes) {
+        if let Ok(DiskVerdict(mirror)) = DiskVerdict::decode(body)
+            && let Some(sink) = self.config_sink(envelope)
+        {
+            sink.mirror_disk_failed(mirror);
+        }
+    }
+
+    /// Answers a heartbeat request that has come over this connection instead of by UDP.
+    fn on_heartbeat_request(&self, envelope: &Envelope, op: u64, request: &[u8]) {
+        if self.is_for_this_connection(envelope)
+            && let Some(answer) = self.heartbeats.get()
+            && let Some(body) = answer(request)
+        {
+            self.state.lock().send(Epoch::NONE, |_| Message::Response { op, body });
+        }
+    }
+
     /// Returns the replica's configuration sink, if the message belongs to the current connection.
     fn config_sink(&self, envelope: &Envelope) -> Option<ConfigSink> {
         if !self.is_for_this_connection(envelope) {
@@ -251,6 +326,7 @@ impl CoordinatorClient {
         self.state.lock().config_sink.clone()
     }
 
+    /// Completes the handshake, and tells the coordinator what it may not know.
     fn on_welcome(&self, envelope: &Envelope, welcome: &Message) {
         let state = &mut *self.state.lock();
         let Some(connection) = &mut state.connection else { return };
@@ -264,8 +340,10 @@ impl CoordinatorClient {
 
         let CoordinatorConnection { envelope: sent, hello, .. } = &*connection;
         if let Err((reason, text)) = check_welcome(&local, sent, hello, envelope, welcome) {
-            tracing::warn!(?reason, %text, "the coordinator's answer does not match this \
-                                            instance; disconnecting");
+            tracing::warn!(
+                ?reason, %text,
+                "the coordinator's answer does not match this instance; disconnecting"
+            );
             connection.outbox.close();
             return;
         }
@@ -278,15 +356,14 @@ impl CoordinatorClient {
         }
 
         tracing::info!("connected to the coordinator");
-        self.send_client_addresses(state);
-
-        let truncation = state.truncation.clone();
-        self.send(state, Epoch::NONE, |op| Message::ReadConfig { op });
-        if let Some((epoch, report)) = truncation {
-            self.send_report(state, epoch, report);
+        state.send_client_addresses();
+        state.request_config();
+        if let Some(TruncationReport { epoch, message }) = &state.truncation {
+            state.send_report(*epoch, message);
         }
     }
 
+    /// Passes a recorded configuration on to the replica, which takes its role from it.
     fn on_config(&self, envelope: &Envelope, config: ShardConfig) {
         if !self.is_for_this_connection(envelope) {
             return;
@@ -298,11 +375,8 @@ impl CoordinatorClient {
             state.held_version = state.held_version.max(config.version);
             state.coordinator_epoch = state.coordinator_epoch.max(envelope.coordinator_epoch);
 
-            if let Some((epoch, _)) = &state.truncation
-                && epoch.number < config.epoch.number
-            {
-                state.truncation = None;
-            }
+            // The report of a truncation is repeated only while its epoch is current.
+            state.truncation.take_if(|report| report.epoch.number < config.epoch.number);
             state.config_sink.clone()
         };
         if let Some(sink) = sink {
@@ -324,34 +398,6 @@ impl CoordinatorClient {
             connection.outbox.close();
         }
     }
-
-    /// Sends a report. It proves that this replica follows a coordinator (S8), so it carries the
-    /// coordinator epoch that was accepted durably, not the latest one received.
-    fn send_report(&self, state: &State, epoch: Epoch, report: Message) {
-        let Some(connection) = state.open_connection() else { return };
-
-        let envelope = Envelope {
-            epoch,
-            version: state.version,
-            coordinator_epoch: state.durable_coordinator_epoch,
-            ..connection.envelope
-        };
-        send(connection, &envelope, &report);
-    }
-
-    fn send(&self, state: &mut State, epoch: Epoch, message: impl FnOnce(u64) -> Message) {
-        state.last_op += 1;
-        let op = state.last_op;
-        let Some(connection) = state.open_connection() else { return };
-
-        let envelope = Envelope {
-            epoch,
-            version: state.version,
-            coordinator_epoch: state.coordinator_epoch,
-            ..connection.envelope
-        };
-        send(connection, &envelope, &message(op));
-    }
 }
 
 const fn switchover_request(
@@ -368,33 +414,24 @@ const fn switchover_request(
     }
 }
 
-fn send(connection: &CoordinatorConnection, envelope: &Envelope, message: &Message) {
-    match encode_frame(envelope, message) {
-        Ok(head) => {
-            if connection.outbox.try_send(head, Vec::new()).is_err() {
-                tracing::debug!("the coordinator does not read; dropped a message");
-            }
-        }
-        Err(error) => tracing::error!(%error, "a message to the coordinator is too large for a \
-                                               frame; it was not sent"),
-    }
-}
-
 impl ConfigStore for CoordinatorClient {
     fn attach(&self, sink: ConfigSink) {
         let mut state = self.state.lock();
         state.config_sink = Some(sink);
-        self.send(&mut state, Epoch::NONE, |op| Message::ReadConfig { op });
+        state.request_config();
     }
 
     fn read(&self) {
-        self.send(&mut self.state.lock(), Epoch::NONE, |op| Message::ReadConfig { op });
+        self.state.lock().request_config();
     }
 
     fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
         // The envelope names the accepted version, not the proposed one.
-        let swap = |op| Message::CompareAndSwap { op, expected: seen, new };
-        self.send(&mut self.state.lock(), Epoch::NONE, swap);
+        self.state.lock().send(Epoch::NONE, |op| Message::CompareAndSwap {
+            op,
+            expected: seen,
+            new,
+        });
     }
 
     fn report_coordinator_epoch(&self, coordinator_epoch: u64) {
@@ -403,17 +440,18 @@ impl ConfigStore for CoordinatorClient {
 
     fn report(&self, report: LogReport) {
         let LogReport { epoch, log_epoch, durable, commit, applied, truncated_at, .. } = report;
-        let report =
+        let message =
             Message::Report { log_epoch, durable, commit, applied, truncated_to: truncated_at };
+
         let mut state = self.state.lock();
         if truncated_at.is_some() {
-            state.truncation = Some((epoch, report.clone()));
+            state.truncation = Some(TruncationReport { epoch, message: message.clone() });
         }
-        self.send_report(&state, epoch, report);
+        state.send_report(epoch, &message);
     }
 
     fn report_step_down(&self, epoch: Epoch, at: Lsn) {
-        self.send(&mut self.state.lock(), epoch, |_| Message::SteppedDown { epoch, at });
+        self.state.lock().send(epoch, |_| Message::SteppedDown { epoch, at });
     }
 
     fn report_switchover_failed(&self, to: InstanceId, reason: &str) {

@@ -1,18 +1,20 @@
 //! Authentication of heartbeats under TLS: HMAC-SHA256 and a replay window.
 //!
-//! An instance creates a key for each coordinator that uses none it knows, and sends it over TLS.
-//! This works before the log is recovered, and again when another process becomes the coordinator.
-//! Every datagram carries an increasing sequence number and a tag that only the key can produce. An
-//! instance does not answer unsigned requests; they make it create at most ten keys a second.
+//! Every datagram carries an increasing sequence number and a tag that only the key can produce.
+//!
+//! An instance does not answer a request that none of its keys has signed. Instead it creates a new
+//! key, at most ten times a second, and sends it to the coordinator over TLS. This works before the
+//! log is recovered, and again when another process becomes the coordinator.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
 use outrigger_node::Error;
+use outrigger_node::internals::{random, spawn_thread};
 use parking_lot::Mutex;
 use ring::hmac;
 
@@ -133,63 +135,77 @@ impl HeartbeatKey {
     }
 }
 
+/// The keys of an instance, the oldest first.
+type Keys = Mutex<VecDeque<Arc<HeartbeatKey>>>;
+
 /// The keys that an instance has created.
 #[derive(Clone)]
 pub(crate) struct HeartbeatKeyring {
-    keys: Arc<Mutex<VecDeque<Arc<HeartbeatKey>>>>,
+    keys: Arc<Keys>,
     key_requests: SyncSender<()>,
 }
 
+/// A heartbeat request with a valid signature.
+pub(crate) struct VerifiedRequest<'a> {
+    pub(crate) datagram: &'a [u8],
+    sequence: u64,
+    key: Arc<HeartbeatKey>,
+}
+
+impl VerifiedRequest<'_> {
+    /// Signs the response with the key and the sequence number of this request.
+    pub(crate) fn sign_response(&self, response: &[u8; DATAGRAM_BYTES]) -> Vec<u8> {
+        self.key.sign(Direction::Response, response, self.sequence)
+    }
+}
+
 impl HeartbeatKeyring {
-    /// Starts without keys. Whenever a request is signed with an unknown key, `send_key` gets a new
+    /// Starts without keys. Whenever a request is not signed with a known key, `send_key` gets a new
     /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
     /// own, which exits with the keyring.
     pub(crate) fn start(
         send_key: impl Fn(HeartbeatSecret) -> bool + Send + 'static,
     ) -> Result<Self, Error> {
-        let keys = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
+        let keys = Arc::<Keys>::default();
         let (key_requests, queue) = sync_channel(1);
         let shared_keys = Arc::clone(&keys);
-        let work = move || {
-            while queue.recv().is_ok() {
-                match outrigger_node::internals::random() {
-                    Ok(bits) => offer_key(HeartbeatSecret(bits), &shared_keys, &send_key),
-                    Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
-                                                           created; retrying later"),
-                }
-
-                thread::park_timeout(KEY_INTERVAL);
-            }
-        };
-
-        outrigger_node::internals::spawn_thread("heartbeat-key", work)?;
+        spawn_thread("heartbeat-key", move || create_keys(&queue, &shared_keys, send_key))?;
         Ok(Self { keys, key_requests })
     }
 
-    /// Verifies a request. Returns its datagram, its sequence number and the key that signed it.
-    pub(crate) fn verify<'a>(
-        &self,
-        signed: &'a [u8],
-    ) -> Option<(&'a [u8], u64, Arc<HeartbeatKey>)> {
+    /// Verifies a request. If no known key has signed it, a new key is sent to the coordinator.
+    pub(crate) fn verify<'a>(&self, signed: &'a [u8]) -> Option<VerifiedRequest<'a>> {
         let keys = self.keys.lock();
-        let found = keys.iter().rev().find_map(|key| {
-            let (datagram, number) = key.verify(Direction::Request, signed)?;
-            Some((datagram, number, Arc::clone(key)))
+        let verified = keys.iter().rev().find_map(|key| {
+            let (datagram, sequence) = key.verify(Direction::Request, signed)?;
+            Some(VerifiedRequest { datagram, sequence, key: Arc::clone(key) })
         });
-        if found.is_none() {
+
+        if verified.is_none() {
             // If the queue is full, a new key is due already.
             self.key_requests.try_send(()).ok();
         }
-        found
+        verified
+    }
+}
+
+/// Creates a key for each request, until the keyring is dropped.
+fn create_keys(requests: &Receiver<()>, keys: &Keys, send_key: impl Fn(HeartbeatSecret) -> bool) {
+    while requests.recv().is_ok() {
+        match random() {
+            Ok(bits) => offer_key(HeartbeatSecret(bits), keys, &send_key),
+            Err(error) => {
+                tracing::error!(%error, "a new heartbeat key cannot be created; retrying later");
+            }
+        }
+
+        // Anybody can send unsigned requests, so they must not cause keys at any rate.
+        thread::park_timeout(KEY_INTERVAL);
     }
 }
 
 /// Sends a new key to the coordinator, and keeps it if it is accepted.
-fn offer_key(
-    secret: HeartbeatSecret,
-    keys: &Mutex<VecDeque<Arc<HeartbeatKey>>>,
-    send_key: impl Fn(HeartbeatSecret) -> bool,
-) {
+fn offer_key(secret: HeartbeatSecret, keys: &Keys, send_key: impl Fn(HeartbeatSecret) -> bool) {
     // ORDER: the key is known here before it is sent, because the next request may use it at once.
     let key = HeartbeatKey::new(secret);
     keys.lock().push_back(Arc::clone(&key));

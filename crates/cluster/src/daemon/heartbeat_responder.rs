@@ -21,7 +21,7 @@ use outrigger_replica::{Identity, Replica, Role, Status};
 use outrigger_wal::Lsn;
 
 use crate::daemon::datagram;
-use crate::daemon::heartbeat_auth::{Direction, HeartbeatKeyring, SIGNED_BYTES};
+use crate::daemon::heartbeat_auth::{HeartbeatKeyring, SIGNED_BYTES};
 use crate::daemon::port_holder::{self, Protocol};
 use crate::failover::heartbeat::{
     FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
@@ -45,6 +45,7 @@ pub(crate) struct HeartbeatResponder {
 /// The thread that listens on one address.
 #[derive(Debug)]
 struct HeartbeatListener {
+    /// Where a datagram wakes the thread.
     address: SocketAddr,
     thread: JoinHandle<()>,
 }
@@ -53,7 +54,9 @@ struct HeartbeatListener {
 struct ResponderState {
     identity: Identity,
     incarnation: u64,
+    /// The state of the test writes that show whether the disk works.
     probe: Option<ProbeAge>,
+    /// Empty until the log is recovered.
     replica: OnceLock<Replica>,
     /// How far the log has been recovered, while there is no replica yet.
     progress: Arc<AtomicU64>,
@@ -95,19 +98,11 @@ impl HeartbeatResponder {
         });
 
         let mut responder = Self { state, listeners: Vec::new() };
-        for address in listen {
-            let listener = HeartbeatListener::open(address.as_ref(), &responder.state);
-            responder.listeners.push(listener.map_err(|cause| {
-                Error::peer(
-                    address.as_ref().to_owned(),
-                    "cannot be bound for heartbeats (UDP)",
-                    cause,
-                    "stop the process that uses it, or choose another address",
-                )
-                .with_kind(outrigger_node::ErrorKind::InUse)
-            })?);
+        for address in listen.iter().map(AsRef::as_ref) {
+            let listener = HeartbeatListener::open(address, &responder.state)
+                .map_err(|cause| bind_error(address, &cause))?;
+            responder.listeners.push(listener);
         }
-
         Ok(responder)
     }
 
@@ -151,21 +146,13 @@ impl Drop for HeartbeatResponder {
 impl HeartbeatListener {
     fn open(listen: &str, state: &Arc<ResponderState>) -> std::io::Result<Self> {
         let socket = bind(listen)?;
-        let mut wake_address = socket.local_addr()?;
-        if wake_address.ip().is_unspecified() {
-            let loopback = if wake_address.is_ipv4() {
-                Ipv4Addr::LOCALHOST.into()
-            } else {
-                Ipv6Addr::LOCALHOST.into()
-            };
-            wake_address.set_ip(loopback);
-        }
-
+        let address = loopback_if_wildcard(socket.local_addr()?);
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
+
         let state = Arc::clone(state);
-        let thread = thread::Builder::new();
-        let thread = thread.name("heartbeat".to_owned()).spawn(move || state.serve(&socket))?;
-        Ok(Self { address: wake_address, thread })
+        let builder = thread::Builder::new().name("heartbeat".to_owned());
+        let thread = builder.spawn(move || state.serve(&socket))?;
+        Ok(Self { address, thread })
     }
 }
 
@@ -175,16 +162,7 @@ impl ResponderState {
         let mut buffer = [0; SIGNED_BYTES + 1];
         while !self.stopping.load(Ordering::SeqCst) {
             match socket.recv_from(&mut buffer) {
-                Ok((len, from)) => {
-                    let request = buffer.get(..len).unwrap_or_default();
-                    if let Some(answer) = self.response_to(request)
-                        && let Err(cause) = socket.send_to(&answer, from)
-                    {
-                        outrigger_net::limited!(
-                            tracing::debug!(%from, %cause, "a heartbeat response could not be sent")
-                        );
-                    }
-                }
+                Ok((len, from)) => self.answer(socket, buffer.get(..len).unwrap_or_default(), from),
                 Err(error) => match error.kind() {
                     ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => {}
                     // The error belongs to an earlier response, whose receiver is gone.
@@ -198,15 +176,24 @@ impl ResponderState {
         }
     }
 
+    fn answer(&self, socket: &UdpSocket, request: &[u8], from: SocketAddr) {
+        let Some(response) = self.response_to(request) else { return };
+        if let Err(cause) = socket.send_to(&response, from) {
+            outrigger_net::limited!(
+                tracing::debug!(%from, %cause, "a heartbeat response could not be sent")
+            );
+        }
+    }
+
     /// Returns the response to a request, signed with the key of the request where there are keys.
     fn response_to(&self, request: &[u8]) -> Option<Vec<u8>> {
         let Some(keys) = &self.keys else {
             return self.heartbeat_for(request).map(|heartbeat| heartbeat.encode().to_vec());
         };
 
-        let (request, number, key) = keys.verify(request)?;
-        let heartbeat = self.heartbeat_for(request)?;
-        Some(key.sign(Direction::Response, &heartbeat.encode(), number))
+        let request = keys.verify(request)?;
+        let heartbeat = self.heartbeat_for(request.datagram)?;
+        Some(request.sign_response(&heartbeat.encode()))
     }
 
     /// Returns the heartbeat that answers a request; `None` if it is invalid. A request for another
@@ -227,6 +214,7 @@ impl ResponderState {
         Some(self.heartbeat(ping.counter, status.as_ref()))
     }
 
+    /// Returns the heartbeat of this moment. There is no `status` while the log is being recovered.
     fn heartbeat(&self, counter: u64, status: Option<&Status>) -> Heartbeat {
         let Identity { cluster, shard, instance, .. } = self.identity;
         Heartbeat {
@@ -237,35 +225,16 @@ impl ResponderState {
             incarnation: self.incarnation,
             phase: status.map_or(InstancePhase::Recovering, phase),
             progress: status.map(ReplicaProgress::of),
-            oldest_write_micros: status.map(|status| {
-                status.unsynced_since.map_or(0, |since| status.taken_at.0.saturating_sub(since.0))
-            }),
-            replication_age_millis: status.and_then(|status| {
-                let age = status.taken_at.since(status.replicated_at?);
-                Some(u32::try_from(age.as_millis()).unwrap_or(u32::MAX))
-            }),
-            stream_age_micros: status.and_then(|status| {
-                let heard = status.primary_heard_at?;
-                Some(status.taken_at.0.saturating_sub(heard.0))
-            }),
-            recovering_at: match status {
-                // Relaxed: the number is only displayed; nothing depends on its order.
-                None => Some(Lsn(self.progress.load(Ordering::Relaxed))),
-                Some(_) => None,
-            },
-            // The pause between two probes is a setting, and must not count as a slow disk.
-            probe_age_micros: self
-                .probe
-                .as_ref()
-                .map(|age| u64::try_from(age.delay().as_micros()).unwrap_or(u64::MAX)),
+            oldest_write_micros: status.map(oldest_write_micros),
+            replication_age_millis: status.and_then(replication_age_millis),
+            stream_age_micros: status.and_then(stream_age_micros),
+            // Relaxed: the number is only displayed; nothing depends on its order.
+            recovering_at: status.is_none().then(|| Lsn(self.progress.load(Ordering::Relaxed))),
+            probe_age_micros: self.probe.as_ref().map(probe_delay_micros),
             has_probe_failed: self.probe.as_ref().is_some_and(ProbeAge::has_failed),
-            flapping: status
-                .and_then(|status| status.flapping)
-                .map(|(replica, attempts)| FlappingReplica { replica, attempts }),
+            flapping: status.and_then(flapping_replica),
             liveness_counter: status.map_or(0, |status| status.ticks),
-            free_mib: status
-                .and_then(Status::least_free_bytes)
-                .map(|free| u32::try_from(free >> 20).unwrap_or(u32::MAX).min(u32::MAX - 1)),
+            free_mib: status.and_then(free_mib),
             usage: Usage::of_process(status),
             store_fault: status.and_then(|status| status.store_fault.as_ref()).map(Into::into),
             readiness: status.map(Readiness::of).unwrap_or_default(),
@@ -273,6 +242,56 @@ impl ResponderState {
     }
 }
 
+/// Returns for how long the oldest write of the log has waited for the disk, or 0 if none waits.
+fn oldest_write_micros(status: &Status) -> u64 {
+    status.unsynced_since.map_or(0, |since| status.taken_at.0.saturating_sub(since.0))
+}
+
+fn replication_age_millis(status: &Status) -> Option<u32> {
+    let age = status.taken_at.since(status.replicated_at?);
+    Some(u32::try_from(age.as_millis()).unwrap_or(u32::MAX))
+}
+
+/// Returns for how long a mirror has not heard its primary.
+fn stream_age_micros(status: &Status) -> Option<u64> {
+    Some(status.taken_at.0.saturating_sub(status.primary_heard_at?.0))
+}
+
+/// Returns by how much the disk probe is overdue. The pause between two probes is a setting, and
+/// must not count as a slow disk.
+fn probe_delay_micros(probe: &ProbeAge) -> u64 {
+    u64::try_from(probe.delay().as_micros()).unwrap_or(u64::MAX)
+}
+
+fn flapping_replica(status: &Status) -> Option<FlappingReplica> {
+    let (replica, attempts) = status.flapping?;
+    Some(FlappingReplica { replica, attempts })
+}
+
+/// Returns the free space of the fuller disk. A datagram stores it plus one, so that 0 can stand
+/// for an unknown value.
+fn free_mib(status: &Status) -> Option<u32> {
+    let mib = status.least_free_bytes()? >> 20;
+    Some(u32::try_from(mib).unwrap_or(u32::MAX).min(u32::MAX - 1))
+}
+
+fn loopback_if_wildcard(mut address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    address
+}
+
+fn bind_error(address: &str, cause: &std::io::Error) -> Error {
+    let advice = "stop the process that uses it, or choose another address";
+    Error::peer(address, "cannot be bound for heartbeats (UDP)", cause, advice)
+        .with_kind(outrigger_node::ErrorKind::InUse)
+}
+
+/// Binds to the first IP address of `listen` that can be bound.
 fn bind(listen: &str) -> std::io::Result<UdpSocket> {
     let mut last_error = std::io::Error::other("the host name has no address");
     for address in listen.to_socket_addrs()? {

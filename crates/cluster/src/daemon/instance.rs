@@ -1,30 +1,42 @@
-//! An instance: one replica of one shard, and its clients.
+//! The process of an instance: one replica of one shard, and the application that serves its clients.
+//!
+//! An instance does not choose its role. It recovers its log, connects to the coordinator, and
+//! becomes the primary or a mirror as the shard's configuration says. It answers heartbeats from
+//! before its log is recovered until it is closed, so that a long recovery does not look like a
+//! crash.
+//!
+//! An incremental `outrigger recover` needs nothing special here. The instance is started on its old
+//! files, and its replica compares histories with the primary, truncates what the primary lacks, and
+//! receives only the rest of the log. If the primary cannot serve it that way, the instance exits
+//! with the reason, and a [rebuild](super::rebuild) must replace its files.
 //!
 //! Nothing in the data directory is opened before its lock is held. SIGTERM and Ctrl-C shut the
-//! instance down cleanly, and it exits by itself when its replica fails. It answers heartbeats from
-//! before its log is recovered until it is closed.
+//! instance down cleanly, and it exits by itself when its replica fails.
 
-use std::path::Path;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use outrigger_archive::internals::restore;
-use outrigger_net::internals::rpc::{RpcClient, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcTarget, Services};
 use outrigger_net::{Role as PeerRole, Tls};
 use outrigger_node::internals::{
-    ReplicaDir, ReplicaHost, ReplicaParts, check_exposure, primary_history, replica_error,
+    ReplicaDir, ReplicaHost, ReplicaParts, build_runtime, check_exposure, check_release,
+    primary_history, remove_when_in_sync, replica_error,
 };
 use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind};
 use outrigger_replica::internals::{Comparison, Event, StagingDir, check_volumes};
 use outrigger_replica::{Identity, Replica, Role};
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::admin::{Answer, Request};
+use crate::admin::{Answer, HeartbeatSecret, Request};
 use crate::archive::{InstanceArchive, Order};
-use crate::client::admin_rpc;
+use crate::client::admin_rpc::ask_coordinator_once;
 use crate::client::comparison::compare_replicas;
 use crate::config::InstanceConfig;
 use crate::daemon::coordinator_client::CoordinatorClient;
@@ -33,7 +45,7 @@ use crate::daemon::heartbeat_responder::HeartbeatResponder;
 use crate::daemon::monitoring::{self, ReplicaReporter};
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
-use crate::daemon::{StartMode, own_directory, random_u64};
+use crate::daemon::{StartMode, known_addresses, own_directory, random_u64};
 use crate::service::announcer::Announcer;
 use crate::service::application::{Application, OnListening, OpenApplication};
 
@@ -62,13 +74,14 @@ pub fn run_instance(
     open_application: OpenApplication<'_>,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::internals::build_runtime()?;
-    let _within = runtime.enter();
+    let runtime = build_runtime()?;
+    let _runtime_guard = runtime.enter();
     let mut signals = Signals::new()?;
+
     let dir = &config.data_dir;
-    outrigger_node::internals::check_release(dir)?;
+    check_release(dir)?;
     check_volumes(dir)?;
-    crate::daemon::known_addresses::inherit()?;
+    known_addresses::inherit()?;
     check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 
     let own = ProcessKind::Instance(config.identity.instance);
@@ -83,9 +96,7 @@ pub fn run_instance(
     if StagingDir::has_old_replica(dir) {
         runtime.block_on(abandon_rebuild_without_source(config, tls))?;
     }
-    if let Some(found) = own_directory::other_generation(dir, config.identity)
-        && !found.is_later_than(config.identity.cluster)
-    {
+    if is_of_earlier_generation(config) {
         runtime.block_on(admit(config, tls, open_application))?;
     }
 
@@ -95,26 +106,31 @@ pub fn run_instance(
 
     let ended_by = runtime.block_on(async {
         tokio::select! {
-            () = keep_connected(config, config_path, &running.coordinator, tls) => {
-                Ok(Stop::Terminated)
-            }
-            () = outrigger_node::internals::remove_when_in_sync(dir, replica) => {
-                Ok(Stop::Terminated)
-            }
-            removed = own_directory::removed(dir) => Err(removed),
-            () = keep_reporting(&running.host) => Ok(Stop::Terminated),
-            failed = wait_for_failure(dir, replica) => Err(failed),
-            reason = running.rebuild_signal.wait(config, replica, tls) => Err(reason),
+            // These three run for as long as the instance does.
+            never = keep_connected(config, config_path, &running.coordinator, tls) => match never {},
+            never = keep_reporting(&running.host) => match never {},
+            () = remove_when_in_sync(dir, replica) => Ok(Stop::Terminated),
+
+            error = own_directory::removed(dir) => Err(error),
+            error = wait_for_failure(dir, replica) => Err(error),
+            error = running.rebuild_signal.wait(dir, replica, tls) => Err(error),
             stop = signals.next() => Ok(stop),
         }
     });
 
-    // The agent kills the process after its time limit. A primary that only uploads must look dead,
-    // so that a failover does not wait for it.
-    let closed = running.archive.close(config.agent.stop_timeout / 3, || drop(running.heartbeat));
+    // A primary uploads its last commits to the archive, well before the agent's time limit would
+    // kill it. Meanwhile it answers no heartbeats, so that a failover does not wait for it.
+    let max_upload_time = config.agent.stop_timeout / 3;
+    let closed = running.archive.close(max_upload_time, || drop(running.heartbeat));
     let stop = ended_by?;
     closed?;
     Ok(stop)
+}
+
+/// Returns whether the cluster has begun a new generation without this replica.
+fn is_of_earlier_generation(config: &InstanceConfig) -> bool {
+    own_directory::other_generation(&config.data_dir, config.identity)
+        .is_some_and(|found| !found.is_later_than(config.identity.cluster))
 }
 
 /// Returns to the old files of an interrupted rebuild if no primary could continue it. They may hold
@@ -155,6 +171,7 @@ async fn admit(
     })
 }
 
+/// The parts of an open instance.
 struct Running {
     host: Arc<ReplicaHost>,
     coordinator: Arc<CoordinatorClient>,
@@ -169,27 +186,34 @@ struct RebuildSignal {
 }
 
 impl RebuildSignal {
-    /// Returns the reason once the primary demands a rebuild.
-    async fn wait(&self, config: &InstanceConfig, replica: &Replica, tls: Option<&Tls>) -> Error {
-        loop {
-            let status = replica.status();
-            // The primary may have said so before the event handler was installed.
-            if status.role == Role::Mirror
-                && let Some(mut cause) = status.needs_base_backup.map(|need| need.reason)
-            {
-                if let Some(difference) = describe_divergence(replica, tls).await {
-                    cause.push_str(&format!("; {difference}"));
-                }
-
-                return Error::path(
-                    &config.data_dir,
-                    cause,
-                    "this replica must be rebuilt from its primary: run `outrigger \
-                     recover`",
-                );
+    fn subscribe(replica: &Replica) -> Self {
+        let notify = Arc::new(Notify::new());
+        let sender = Arc::clone(&notify);
+        replica.on_event(move |event| {
+            if matches!(event, Event::NeedsBaseBackup { .. }) {
+                sender.notify_one();
             }
-            self.notify.notified().await;
+            true
+        });
+        Self { notify }
+    }
+
+    /// Returns the reason once the primary demands a rebuild.
+    async fn wait(&self, dir: &Path, replica: &Replica, tls: Option<&Tls>) -> Error {
+        // The status is read first, because the primary may have said so before we subscribed.
+        let mut cause = loop {
+            let status = replica.status();
+            match status.needs_base_backup {
+                Some(need) if status.role == Role::Mirror => break need.reason,
+                _ => self.notify.notified().await,
+            }
+        };
+
+        if let Some(divergence) = describe_divergence(replica, tls).await {
+            cause.push_str(&format!("; {divergence}"));
         }
+        let advice = "this replica must be rebuilt from its primary: run `outrigger recover`";
+        Error::path(dir, cause, advice)
     }
 }
 
@@ -199,16 +223,20 @@ async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<Str
     let status = replica.status();
     let identity = replica.identity();
     let primary = status.config.as_ref().and_then(|config| config.replica(config.primary))?;
-    let target = |instance, addresses: Vec<String>| RpcTarget {
-        addresses,
+
+    let remote = RpcTarget {
+        addresses: primary.addresses.clone(),
         cluster: identity.cluster,
         shard: identity.shard,
-        instance,
+        instance: primary.instance,
         role: PeerRole::Operator,
     };
+    let local = RpcTarget {
+        addresses: vec![replica.local_addr().to_string()],
+        instance: identity.instance,
+        ..remote
+    };
 
-    let remote = target(primary.instance, primary.addresses.clone());
-    let local = target(identity.instance, vec![replica.local_addr().to_string()]);
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let comparison =
         compare_replicas(&client, Comparison::logs_only(), [&remote, &local], DIVERGENCE_TIMEOUT);
@@ -216,6 +244,7 @@ async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<Str
     Some(report.difference?.describe(["the primary", "this replica"]))
 }
 
+/// Locks the data directory, opens the application's store, and recovers the log.
 fn open(
     config: &InstanceConfig,
     config_path: &Path,
@@ -226,144 +255,147 @@ fn open(
 ) -> Result<Running, Error> {
     let dir = &config.data_dir;
     let listen = ports.bound();
-    let failed = |error| replica_error(dir, error);
     let identity = own_directory::read_identity(dir, config.identity)?;
     let locked = ReplicaDir::lock(dir)?.into_replica(config.settings)?;
 
     // The embedder's threads are never joined, so they can use the store until the process exits.
     std::mem::forget(locked.share_lock());
 
-    let incarnation = match incarnation {
-        Some(incarnation) => incarnation,
-        None => random_u64()?,
-    };
-
     // ORDER: heartbeats are answered before the log is recovered, which may take long.
-    let progress = Arc::new(AtomicU64::new(0));
-    let keys = match tls {
-        Some(tls) => {
-            let client = RpcClient::new(Some(tls.clone())).for_cluster(identity.cluster);
-            Some(heartbeat_keys(client, config, config_path)?)
-        }
-        None => None,
-    };
-    let probe_age = Some(locked.probe_age());
-    let recovered_to = Arc::clone(&progress);
-    let heartbeat =
-        HeartbeatResponder::start(listen, identity, incarnation, probe_age, recovered_to, keys)?;
+    let recovery_progress = Arc::new(AtomicU64::new(0));
+    let heartbeat = HeartbeatResponder::start(
+        listen,
+        identity,
+        incarnation.map_or_else(random_u64, Ok)?,
+        Some(locked.probe_age()),
+        Arc::clone(&recovery_progress),
+        tls.map(|tls| heartbeat_keys(tls, identity, config, config_path)).transpose()?,
+    )?;
 
-    let directory = locked.store_dir();
+    let store_dir = locked.store_dir();
     let Application { store, store_hooks, requests, follow_marks } =
-        open_application(&directory, config).map_err(|error| Error::at(directory, error))?;
+        open_application(&store_dir, config).map_err(|error| Error::at(store_dir, error))?;
 
-    let coordinator =
-        CoordinatorClient::new(identity, Replica::read_accepted_version(dir).map_err(failed)?);
+    let accepted =
+        Replica::read_accepted_version(dir).map_err(|error| replica_error(dir, error))?;
+    let coordinator = CoordinatorClient::new(identity, accepted);
     coordinator.answer_heartbeats(heartbeat.over_connections());
 
+    let archive_settings = InstanceArchive::saved(dir)?.settings;
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
     options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
     options.store_hooks = store_hooks;
-    options.recovery_progress = Some(progress);
-    let archive_settings = InstanceArchive::saved(dir)?.settings;
+    options.recovery_progress = Some(recovery_progress);
     options.is_archived = archive_settings.location.is_some();
 
-    // The archive needs the open replica, which needs its services first. Orders that arrive in
-    // between are turned away.
-    let archive_slot = Arc::new(OnceLock::<Weak<InstanceArchive>>::new());
-    let slot = Arc::clone(&archive_slot);
-    let services = Arc::clone(&requests).services().serve(move |order: Order, reply| {
-        match slot.get().and_then(Weak::upgrade) {
-            Some(archive) => archive.request(order, reply),
-            None => reply.caller().hang_up(),
-        }
-    });
-
-    let config_store = Arc::clone(&coordinator) as _;
+    let archive_slot = ArchiveSlot::default();
     let host = Arc::new(locked.open(ReplicaParts {
         options,
         store,
-        config_store,
-        services,
+        config_store: Arc::clone(&coordinator) as _,
+        services: archive_slot.add_to(Arc::clone(&requests).services()),
         connections: None,
     })?);
 
     let replica = host.replica();
-    let connection = Arc::clone(&coordinator);
-    let send = Arc::new(move |addresses| connection.announce(addresses));
-    let announcer = Announcer { send, advertise: config.advertise.clone() };
-    requests.set_replica(replica, announcer);
+    requests.set_replica(replica, announcer(Arc::clone(&coordinator), config));
     heartbeat.set_replica(replica);
     crate::service::usage::measure_disk(dir);
-
-    let rebuild_needed = Arc::new(Notify::new());
-    let signal = Arc::clone(&rebuild_needed);
-    replica.on_event(move |event| {
-        if matches!(event, Event::NeedsBaseBackup { .. }) {
-            signal.notify_one();
-        }
-        true
-    });
+    let rebuild_signal = RebuildSignal::subscribe(replica);
 
     let archive = InstanceArchive::start(dir, Arc::clone(&host), follow_marks, archive_settings);
-    archive_slot.get_or_init(|| Arc::downgrade(&archive));
-
-    let rebuild_signal = RebuildSignal { notify: rebuild_needed };
+    archive_slot.fill(&archive);
     Ok(Running { host, coordinator, rebuild_signal, archive, heartbeat })
+}
+
+fn announcer(coordinator: Arc<CoordinatorClient>, config: &InstanceConfig) -> Announcer {
+    Announcer {
+        send: Arc::new(move |addresses| coordinator.announce(addresses)),
+        advertise: config.advertise.clone(),
+    }
+}
+
+/// Stands in for the archive in the replica's services. The archive needs the open replica, and the
+/// replica needs its services to open.
+#[derive(Default)]
+struct ArchiveSlot(Arc<OnceLock<Weak<InstanceArchive>>>);
+
+impl ArchiveSlot {
+    /// Adds the handler of the coordinator's orders. It turns them away while the slot is empty.
+    fn add_to(&self, services: Services) -> Services {
+        let slot = Arc::clone(&self.0);
+        services.serve(move |order: Order, reply| match slot.get().and_then(Weak::upgrade) {
+            Some(archive) => archive.request(order, reply),
+            None => reply.caller().hang_up(),
+        })
+    }
+
+    fn fill(&self, archive: &Arc<InstanceArchive>) {
+        self.0.get_or_init(|| Arc::downgrade(archive));
+    }
 }
 
 /// Returns the instance's heartbeat keys. Each new key is sent over TLS to whichever coordinator is
 /// active.
 fn heartbeat_keys(
-    client: RpcClient,
+    tls: &Tls,
+    identity: Identity,
     config: &InstanceConfig,
     config_path: &Path,
 ) -> Result<HeartbeatKeyring, Error> {
-    let configured = config.coordinators.clone();
-    let config_path = config_path.to_owned();
-    let runtime = outrigger_node::internals::build_runtime()?;
-    HeartbeatKeyring::start(move |key| {
+    let sender = KeySender {
+        client: RpcClient::new(Some(tls.clone())).for_cluster(identity.cluster),
+        config_path: config_path.to_owned(),
+        initial_coordinators: config.coordinators.clone(),
+    };
+    let runtime = build_runtime()?;
+    HeartbeatKeyring::start(move |key| runtime.block_on(sender.send(key)))
+}
+
+struct KeySender {
+    client: RpcClient,
+    config_path: PathBuf,
+    /// These are used if the file cannot be read again.
+    initial_coordinators: Vec<String>,
+}
+
+impl KeySender {
+    /// Returns whether a coordinator has accepted the key.
+    async fn send(&self, key: HeartbeatSecret) -> bool {
         // A standby may have been added, or a coordinator moved, since the file was read.
-        let coordinators = match InstanceConfig::read(&config_path) {
+        let coordinators = match InstanceConfig::read(&self.config_path) {
             Ok(latest) => latest.coordinators,
-            Err(_) => configured.clone(),
+            Err(_) => self.initial_coordinators.clone(),
         };
 
-        runtime.block_on(async {
-            let mut requests = tokio::task::JoinSet::new();
-            for coordinator in coordinators {
-                let client = client.clone();
-                requests.spawn(async move {
-                    let request = Request::HeartbeatKey { key };
-                    admin_rpc::ask_coordinator_once(
-                        &client,
-                        &coordinator,
-                        &request,
-                        REQUEST_TIMEOUT,
-                    )
-                    .await
-                });
-            }
+        // All are asked at once, so that an unreachable coordinator does not delay the active one.
+        let mut requests = JoinSet::new();
+        for address in coordinators {
+            let client = self.client.clone();
+            let request = Request::HeartbeatKey { key };
+            requests.spawn(async move {
+                ask_coordinator_once(&client, &address, &request, REQUEST_TIMEOUT).await
+            });
+        }
 
-            // All are asked at once, so that an unreachable coordinator does not delay the active
-            // one.
-            while let Some(answer) = requests.join_next().await {
-                if matches!(answer, Ok(Ok(Answer::Done { .. }))) {
-                    return true;
-                }
+        while let Some(answer) = requests.join_next().await {
+            if matches!(answer, Ok(Ok(Answer::Done { .. }))) {
+                return true;
             }
-            false
-        })
-    })
+        }
+        false
+    }
 }
 
 /// Creates the data directory, with the identity that the agent has assigned.
 fn create(dir: &Path, identity: Identity, restored_contents: u32) -> Result<(), Error> {
-    // A generation creates only replicas that it has not inherited. Files that are here all the same
-    // are of a shard that no survivor knew, so no primary could ever admit them.
+    // A new generation creates only the replicas that it has not inherited. If there are files here
+    // anyway, they belong to a shard that no survivor knew, so no primary could ever admit them.
     own_directory::set_other_generation_aside(dir, identity)?;
 
-    if u32::try_from(identity.shard.0).is_ok_and(|shard| shard < restored_contents) {
+    let is_restored = u32::try_from(identity.shard.0).is_ok_and(|shard| shard < restored_contents);
+    if is_restored {
         if restore::is_staged(dir) {
             return ReplicaDir::lock(dir)?.init_restored(identity);
         }
@@ -381,14 +413,14 @@ fn create(dir: &Path, identity: Identity, restored_contents: u32) -> Result<(), 
     ReplicaDir::lock_or_create(dir)?.init(identity)
 }
 
-/// Keeps the instance connected to a coordinator; never returns. While there is no connection, the
+/// Keeps the instance connected to a coordinator. While there is no connection, the
 /// addresses are read again from the file at `config_path`.
 async fn keep_connected(
     config: &InstanceConfig,
     config_path: &Path,
     coordinator: &Arc<CoordinatorClient>,
     tls: Option<&Tls>,
-) {
+) -> Infallible {
     let mut coordinators = config.coordinators.clone();
     let mut dialer = coordinator.connect(coordinators.clone(), tls);
     loop {
@@ -401,10 +433,10 @@ async fn keep_connected(
         match InstanceConfig::read(config_path) {
             Ok(latest) if latest.coordinators != coordinators => {
                 coordinators = latest.coordinators;
-                drop(std::mem::replace(
-                    &mut dialer,
-                    coordinator.connect(coordinators.clone(), tls),
-                ));
+                let new_dialer = coordinator.connect(coordinators.clone(), tls);
+
+                // The old dialer stops when it is dropped.
+                drop(std::mem::replace(&mut dialer, new_dialer));
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "the configuration file cannot be read again"),
@@ -412,8 +444,8 @@ async fn keep_connected(
     }
 }
 
-/// Reports the health of this instance; never returns.
-async fn keep_reporting(host: &ReplicaHost) {
+/// Reports the health of this instance.
+async fn keep_reporting(host: &ReplicaHost) -> Infallible {
     let mut reporter = ReplicaReporter::new();
     loop {
         reporter.report(host, &host.replica().status(), None);

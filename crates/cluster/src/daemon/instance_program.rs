@@ -34,29 +34,38 @@ pub(crate) fn check(program: &Path, arguments: &[String]) -> Result<PathBuf, Err
         ));
     }
 
-    let unreadable = |cause| Error::file("cannot be started", program, cause);
-    if program.is_absolute() {
-        let resolved = match resolve(program).map_err(unreadable)? {
-            Resolution::Protected(resolved) => resolved,
-            Resolution::Exposed(exposure) => {
-                return Err(Error::path(
-                    program,
-                    format!("could be replaced by another user: {exposure}"),
-                    "install it where only root or the agent's user can write, or name it as \
-                     `program` in the agent's own file",
-                ));
-            }
-        };
-        if has_mark(&resolved).map_err(unreadable)? {
-            return Ok(resolved);
-        }
+    if !program.is_absolute() {
+        return Err(not_an_instance(program));
     }
 
-    Err(Error::path(
+    let resolved = match resolve(program).map_err(|cause| unreadable(program, cause))? {
+        Resolution::Protected(resolved) => resolved,
+        Resolution::Exposed(exposure) => {
+            return Err(Error::path(
+                program,
+                format!("could be replaced by another user: {exposure}"),
+                "install it where only root or the agent's user can write, or name it as \
+                 `program` in the agent's own file",
+            ));
+        }
+    };
+
+    if !has_mark(&resolved).map_err(|cause| unreadable(program, cause))? {
+        return Err(not_an_instance(program));
+    }
+    Ok(resolved)
+}
+
+fn unreadable(program: &Path, cause: io::Error) -> Error {
+    Error::file("cannot be started", program, cause)
+}
+
+fn not_an_instance(program: &Path) -> Error {
+    Error::path(
         program,
         "is not a program that was built with `ClusterInstance`",
         "install that program there; name a script as `program` in the agent's own file",
-    ))
+    )
 }
 
 /// Whether users other than root and the agent's can change what a path leads to.
@@ -155,6 +164,7 @@ impl Entry {
     }
 }
 
+/// Searches a file for [`MARK`], one mebibyte at a time.
 fn has_mark(program: &Path) -> io::Result<bool> {
     if !fs::metadata(program)?.is_file() {
         return Ok(false);
@@ -166,6 +176,8 @@ fn has_mark(program: &Path) -> io::Result<bool> {
         if memchr::memmem::find(&window, MARK).is_some() {
             return Ok(true);
         }
+
+        // The mark may begin at the end of this chunk.
         window.drain(..window.len().saturating_sub(MARK.len()));
     }
     Ok(false)

@@ -17,6 +17,7 @@ use outrigger_wal::internals::disk::{replace, write_private};
 
 use crate::agent::AgentState;
 use crate::catalog::CatalogBackup;
+use crate::catalog::tables::Host;
 use crate::small_file::{load, save};
 
 const FILE_NAME: &str = "addresses.json";
@@ -28,6 +29,7 @@ const UPDATES_PER_REFRESH: u32 = 10;
 /// Time after which an instance reads the file again.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The IP addresses of each host name.
 pub(crate) type Names = BTreeMap<String, Vec<IpAddr>>;
 
 /// The file, as the agent keeps it.
@@ -38,7 +40,7 @@ pub(crate) struct KnownAddresses {
 }
 
 impl KnownAddresses {
-    /// Gives the resolver of this process what the file in the agent's directory has.
+    /// Reads the file in the agent's directory, and gives its addresses to this process's resolver.
     pub(crate) fn load(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE_NAME);
         Ok(Self { saved: read(&path, &Names::new())?, path, updates: 0 })
@@ -49,19 +51,14 @@ impl KnownAddresses {
         let Some(Ok(backup)) = state.backup_body().map(CatalogBackup::decode) else { return };
         self.updates = self.updates.wrapping_add(1);
 
-        // The first call starts the look-ups, and the second one finds their results.
-        let is_due = self.updates % UPDATES_PER_REFRESH < 2;
+        // A refresh takes two calls: the first starts the look-ups, and the second finds their results.
+        let is_refresh_due = self.updates % UPDATES_PER_REFRESH < 2;
         let mut names = self.saved.clone();
-        for host in backup.rows.hosts.values() {
-            let agents =
-                host.agent_addresses.iter().filter_map(|address| Some(split_address(address)?.0));
-            for name in agents.chain(host.addresses.iter().map(String::as_str)) {
-                if name.parse::<IpAddr>().is_err()
-                    && (is_due || !names.contains_key(name))
-                    && let Ok(found) = Resolver::system().last_known(&join_address(name, 0))
-                {
-                    names.insert(name.to_owned(), found.iter().map(SocketAddr::ip).collect());
-                }
+        for name in backup.rows.hosts.values().flat_map(host_names) {
+            if (is_refresh_due || !names.contains_key(name))
+                && let Ok(found) = Resolver::system().last_known(&join_address(name, 0))
+            {
+                names.insert(name.to_owned(), found.iter().map(SocketAddr::ip).collect());
             }
         }
 
@@ -84,6 +81,14 @@ impl KnownAddresses {
     }
 }
 
+/// Returns the names of a host and of its agent that are not IP addresses.
+fn host_names(host: &Host) -> impl Iterator<Item = &str> {
+    let of_agent =
+        host.agent_addresses.iter().filter_map(|address| Some(split_address(address)?.0));
+    let of_instances = host.addresses.iter().map(String::as_str);
+    of_agent.chain(of_instances).filter(|name| name.parse::<IpAddr>().is_err())
+}
+
 /// Retires the `old` addresses for the agent in `dir` and its instances, and takes those that are
 /// `in_use` out of retirement.
 pub(crate) fn retire(
@@ -93,7 +98,8 @@ pub(crate) fn retire(
 ) -> Result<(), Error> {
     let path = dir.join(RETIRED_FILE_NAME);
     let before: BTreeSet<String> = load(&path)?.unwrap_or_default();
-    let retired = &(&before | &old) - in_use;
+    let retired: BTreeSet<_> =
+        before.union(&old).filter(|address| !in_use.contains(*address)).cloned().collect();
     if retired != before {
         save(&path, &retired)?;
         Resolver::system().set_retired(retired);
@@ -103,7 +109,8 @@ pub(crate) fn retire(
 
 /// Takes all addresses out of retirement.
 pub(crate) fn forget_retired(dir: &Path) -> Result<(), Error> {
-    retire(dir, BTreeSet::new(), &load(&dir.join(RETIRED_FILE_NAME))?.unwrap_or_default())
+    let retired = load(&dir.join(RETIRED_FILE_NAME))?.unwrap_or_default();
+    retire(dir, BTreeSet::new(), &retired)
 }
 
 /// Tells a process that is about to start where the file of the agent in `dir` is.
@@ -115,20 +122,25 @@ pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
 /// a name up for months, and then need it while the name service is down.
 pub(crate) fn inherit() -> Result<(), Error> {
     let Some(path) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return Ok(()) };
-    let mut known = read(&path, &Names::new())?;
-    let follow = move || loop {
+    let known = read(&path, &Names::new())?;
+
+    let thread = std::thread::Builder::new().name("addresses".to_owned());
+    if let Err(error) = thread.spawn(move || keep_reading(&path, known)) {
+        tracing::warn!(%error, "the agent's addresses are not followed; check the thread limit");
+    }
+    Ok(())
+}
+
+fn keep_reading(path: &Path, mut known: Names) {
+    loop {
         std::thread::sleep(READ_INTERVAL);
-        match read(&path, &known) {
+        match read(path, &known) {
             Ok(names) => known = names,
             Err(error) => {
                 outrigger_net::limited!(tracing::warn!(%error, "the addresses stay as they are"));
             }
         }
-    };
-    if let Err(error) = std::thread::Builder::new().name("addresses".to_owned()).spawn(follow) {
-        tracing::warn!(%error, "the agent's addresses are not followed; check the thread limit");
     }
-    Ok(())
 }
 
 /// Returns the file's addresses, and gives the resolver those that differ from `known`.

@@ -19,24 +19,26 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
 pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, Error> {
     let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
-    if assigned.instance == found.instance && !is_other_generation(found, assigned) {
-        return Ok(found);
-    }
-    if assigned.instance == found.instance {
-        let cause = format!("is of generation {}, not {}", found.cluster, assigned.cluster);
-        return Err(Error::path(dir, cause, "run `outrigger recover`").with_kind(ErrorKind::System));
-    }
-
-    Err(Error::path(
-        dir,
-        format!(
+    if found.instance != assigned.instance {
+        let cause = format!(
             "holds another instance: {} of content {}, not {} of content {}",
             found.instance, found.shard, assigned.instance, assigned.shard
-        ),
-        "mount the right disk there; if it is lost, move this directory aside and run \
-         `outrigger recover`",
-    )
-    .with_kind(ErrorKind::System))
+        );
+        let advice = "mount the right disk there; if it is lost, move this directory aside and run \
+                      `outrigger recover`";
+        return Err(wrong_directory(dir, &cause, advice));
+    }
+
+    if is_other_generation(found, assigned) {
+        let cause = format!("is of generation {}, not {}", found.cluster, assigned.cluster);
+        return Err(wrong_directory(dir, &cause, "run `outrigger recover`"));
+    }
+    Ok(found)
+}
+
+/// The kind of this error tells the agent that the files are not at fault, and must not be replaced.
+fn wrong_directory(dir: &Path, cause: &str, advice: &str) -> Error {
+    Error::path(dir, cause, advice).with_kind(ErrorKind::System)
 }
 
 /// Returns the generation of the assigned instance's files, if that is not the assigned one.
@@ -75,12 +77,11 @@ async fn part_removed(dir: &Path, part: DataPart<'_>) -> Error {
     let mut watched = OpenDirectory::open(&part.path()).ok();
     while let Some(directory) = watched.take() {
         tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
-        let check = move || {
-            let is_gone =
-                directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
-            if is_gone { None } else { Some(directory) }
-        };
-        watched = tokio::task::spawn_blocking(check).await.unwrap_or(None);
+
+        // The check may wait for the disk, so it must not run on the thread of the event loop.
+        let check =
+            tokio::task::spawn_blocking(move || (!is_gone(&directory)).then_some(directory));
+        watched = check.await.unwrap_or(None);
     }
 
     Error::path(
@@ -88,4 +89,8 @@ async fn part_removed(dir: &Path, part: DataPart<'_>) -> Error {
         "was deleted, moved or hidden by a mount while its process ran",
         "put it back, or run `outrigger recover`",
     )
+}
+
+fn is_gone(directory: &OpenDirectory) -> bool {
+    directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false))
 }

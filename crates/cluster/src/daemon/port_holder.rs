@@ -30,37 +30,39 @@ pub(crate) fn explain(error: io::Error, protocol: Protocol, address: SocketAddr)
 /// Returns whether this process, and no other, has a TCP socket that keeps others from listening on
 /// the address. Its connections do not count, because they come and go.
 pub(crate) fn is_held_by(pid: u32, address: SocketAddr) -> bool {
-    let mut listeners = blockers(Protocol::Tcp, address);
+    let mut listeners = conflicting_sockets(Protocol::Tcp, address);
     listeners.retain(|socket| socket.is_listening);
     !listeners.is_empty() && listeners.iter().all(|socket| socket.belongs_to(pid))
 }
 
 /// Returns whether this process has the file or directory open.
 pub(crate) fn has_open(pid: u32, path: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    let Some(wanted) = identity(path) else { return false };
-    descriptors(pid).any(|descriptor| identity(&descriptor) == Some(wanted))
+    let Ok(wanted) = fs::metadata(path) else { return false };
+    descriptors(pid)
+        .filter_map(|descriptor| fs::metadata(descriptor).ok())
+        .any(|open| open.dev() == wanted.dev() && open.ino() == wanted.ino())
 }
 
 fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|file| file.path())
 }
 
+/// Describes the process that keeps others from binding to the address.
 fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
-    let socket = blockers(protocol, address).into_iter().next()?;
+    let socket = conflicting_sockets(protocol, address).into_iter().next()?;
 
     // Only root sees the sockets of other users' processes.
     Some(socket.process().unwrap_or_else(|| format!("a process of user {}", socket.user)))
 }
 
-fn blockers(protocol: Protocol, address: SocketAddr) -> Vec<Socket> {
+fn conflicting_sockets(protocol: Protocol, address: SocketAddr) -> Vec<Socket> {
     let tables = match protocol {
         Protocol::Tcp => ["/proc/net/tcp", "/proc/net/tcp6"],
         Protocol::Udp => ["/proc/net/udp", "/proc/net/udp6"],
     };
     // A host without IPv6 lacks the second table.
     let text = tables.map(|table| fs::read_to_string(table).unwrap_or_default()).concat();
-    text.lines().filter_map(Socket::parse).filter(|socket| socket.blocks(address)).collect()
+    text.lines().filter_map(Socket::parse).filter(|socket| socket.conflicts_with(address)).collect()
 }
 
 /// A line of the kernel's table of sockets.
@@ -76,28 +78,15 @@ impl Socket {
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<_> = line.split_whitespace().collect();
         let (ip, port) = fields.get(1)?.split_once(':')?;
-
-        // The kernel prints an address as 32-bit words in the machine's byte order.
-        let word = |start: usize| u32::from_str_radix(ip.get(start..start + 8)?, 16).ok();
-        let words = (0..ip.len()).step_by(8).filter_map(word);
-        let bytes: Vec<_> = words.flat_map(u32::to_ne_bytes).collect();
-        let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-            Ok(bytes) => IpAddr::from(bytes),
-            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-        };
-
         Some(Self {
-            address: SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?),
+            address: SocketAddr::new(parse_ip(ip)?, u16::from_str_radix(port, 16).ok()?),
             is_listening: *fields.get(3)? == TCP_LISTEN,
             user: fields.get(7)?.parse().ok()?,
             inode: fields.get(9)?.parse().ok()?,
         })
     }
 
-    fn blocks(&self, wanted: SocketAddr) -> bool {
-        let covers = |outer: IpAddr, inner: IpAddr| {
-            outer == inner || (outer.is_unspecified() && (outer.is_ipv6() || inner.is_ipv4()))
-        };
+    fn conflicts_with(&self, wanted: SocketAddr) -> bool {
         let own = self.address.ip();
         let other = wanted.ip();
         self.inode != 0
@@ -110,6 +99,7 @@ impl Socket {
         descriptors(pid).any(|file| fs::read_link(file).is_ok_and(|link| link == target))
     }
 
+    /// Returns the name and the PID of the process that has this socket open.
     fn process(&self) -> Option<String> {
         fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
             let pid: u32 = process.file_name().to_str()?.parse().ok()?;
@@ -121,6 +111,27 @@ impl Socket {
             Some(format!("{} (PID {pid})", name.trim_end().escape_debug()))
         })
     }
+}
+
+/// Parses an address that the kernel has printed: 32-bit words in hexadecimal, each in the machine's
+/// byte order.
+fn parse_ip(hex: &str) -> Option<IpAddr> {
+    let bytes: Vec<_> = (0..hex.len())
+        .step_by(8)
+        .filter_map(|start| u32::from_str_radix(hex.get(start..start + 8)?, 16).ok())
+        .flat_map(u32::to_ne_bytes)
+        .collect();
+
+    match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(v4) => Some(IpAddr::from(v4)),
+        Err(_) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical()),
+    }
+}
+
+/// Returns whether a socket that is bound to `bound` also occupies `other`. The wildcard of IPv6
+/// includes the addresses of IPv4.
+fn covers(bound: IpAddr, other: IpAddr) -> bool {
+    bound == other || (bound.is_unspecified() && (bound.is_ipv6() || other.is_ipv4()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! The process that rebuilds a stopped instance.
+//! The process that rebuilds a stopped instance from its primary.
+//!
+//! The agent runs it in the place of an [instance](super::instance) that cannot catch up from its own
+//! files, and starts the instance once it has succeeded. [`ReplicaDir::rebuild`] does the copying.
 
 use outrigger_node::internals::{RebuildOptions, ReplicaDir};
 use outrigger_node::{Certificates, Error, ProcessKind};
@@ -15,7 +18,7 @@ use crate::config::InstanceConfig;
 /// The rebuild failed. The fetched data is kept, and the next attempt resumes.
 pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<Stop, Error> {
     let runtime = outrigger_node::internals::build_runtime()?;
-    let _within = runtime.enter();
+    let _runtime_guard = runtime.enter();
     let mut signals = Signals::new()?;
     let instance = config.identity.instance;
 

@@ -48,16 +48,8 @@ impl ReservedPorts {
     /// An address is in use by another process, or cannot be bound.
     pub(crate) fn check_free_after(holder: u32, listen: &[String]) -> Result<(), Error> {
         for address in listen {
-            let failed = |cause| listen_error(address, &cause);
-            let resolved = Resolver::system().resolve_blocking(address).map_err(failed)?;
-
-            // While the holder has the port, any other port shows that the address is this host's.
-            let is_held = resolved.iter().any(|at| port_holder::is_held_by(holder, *at));
-            let tried = match split_address(address) {
-                Some((host, _)) if is_held => join_address(host, 0),
-                _ => address.clone(),
-            };
-            reserve_address(&tried).map_err(failed)?;
+            check_address_free_after(holder, address)
+                .map_err(|cause| listen_error(address, &cause))?;
         }
         Ok(())
     }
@@ -68,12 +60,27 @@ impl ReservedPorts {
     }
 }
 
-/// Reserves every address of a name that this host has: others may know only one of them.
+fn check_address_free_after(holder: u32, address: &str) -> io::Result<()> {
+    let resolved = Resolver::system().resolve_blocking(address)?;
+
+    // While the holder has the port, binding any other port shows that the address is this host's.
+    let is_held = resolved.iter().any(|at| port_holder::is_held_by(holder, *at));
+    let tried = match split_address(address) {
+        Some((host, _)) if is_held => join_address(host, 0),
+        _ => address.to_owned(),
+    };
+    reserve_address(&tried)?;
+    Ok(())
+}
+
+/// Reserves all the IP addresses of a name that belong to this host, because a peer may know only one
+/// of them.
 fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
     let mut found = Vec::new();
     let mut reason = io::ErrorKind::AddrNotAvailable.into();
     for resolved in Resolver::system().resolve_blocking(address)? {
         match bind_shared(resolved) {
+            // Each address would draw a different port, so only the first is used.
             Ok(socket) if resolved.port() == 0 => return Ok(vec![socket]),
             Ok(socket) => found.push(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -114,7 +121,6 @@ mod tests {
 
     #[test]
     fn a_reserved_port_stays_reserved_until_it_is_used() {
-        // A start once failed because another process had drawn the same port in the meantime.
         let ports = ReservedPorts::reserve(&["127.0.0.1:0".to_owned()]).unwrap();
         let at: SocketAddr = ports.bound()[0].parse().unwrap();
         assert_ne!(at.port(), 0);

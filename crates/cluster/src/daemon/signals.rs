@@ -1,5 +1,7 @@
 //! Signals that stop a process cleanly.
 
+use std::io;
+
 use outrigger_node::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -22,16 +24,6 @@ pub struct Signals {
 impl Signals {
     /// Installs the signal handlers.
     pub fn new() -> Result<Self, Error> {
-        let listen = |kind| {
-            signal(kind).map_err(|cause| {
-                Error::system(
-                    "signal handlers cannot be installed",
-                    cause,
-                    "check the limit of open files",
-                )
-            })
-        };
-
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -50,6 +42,12 @@ impl Signals {
     }
 }
 
+fn listen(kind: SignalKind) -> Result<Signal, Error> {
+    signal(kind).map_err(|cause| {
+        Error::system("signal handlers cannot be installed", cause, "check the limit of open files")
+    })
+}
+
 /// Has the kernel kill this process (SIGKILL) when its parent process exits.
 ///
 /// # Errors
@@ -57,16 +55,17 @@ impl Signals {
 pub fn die_with(parent: u32) -> Result<(), Error> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
-    let failed = |cause| {
-        Error::system(
-            "this process cannot be tied to its parent",
-            cause,
-            "start it without --die-with",
-        )
-    };
-    set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| failed(error.into()))?;
+    set_parent_process_death_signal(Some(Signal::KILL))
+        .map_err(|error| die_with_error(error.into()))?;
 
-    // The parent may have exited before the call above.
-    let alive = getppid().is_some_and(|pid| pid.as_raw_nonzero().get().unsigned_abs() == parent);
-    if alive { Ok(()) } else { Err(failed(std::io::Error::other("the parent has already ended"))) }
+    // The parent may have exited before the call above, in which case no signal will come.
+    let is_alive = getppid().is_some_and(|pid| pid.as_raw_nonzero().get().unsigned_abs() == parent);
+    if !is_alive {
+        return Err(die_with_error(io::Error::other("the parent has already ended")));
+    }
+    Ok(())
+}
+
+fn die_with_error(cause: io::Error) -> Error {
+    Error::system("this process cannot be tied to its parent", cause, "start it without --die-with")
 }

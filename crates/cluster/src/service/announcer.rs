@@ -34,6 +34,7 @@ impl Announcer {
     }
 }
 
+/// Replaces a wildcard by each host at which the cluster reaches the instance, and keeps its port.
 fn expand_wildcard(address: String, advertise: &[String]) -> Vec<String> {
     match address.parse::<SocketAddr>() {
         Ok(socket) if socket.ip().is_unspecified() => advertise
@@ -46,11 +47,8 @@ fn expand_wildcard(address: String, advertise: &[String]) -> Vec<String> {
 
 /// Checks that the addresses are fit for an administrator's terminal.
 pub(crate) fn check_client_addresses(addresses: &[String]) -> io::Result<()> {
-    let is_printable = |address: &String| {
-        (1..=MAX_CLIENT_ADDRESS_BYTES).contains(&address.len())
-            && address.bytes().all(|byte| byte.is_ascii_graphic())
-    };
-    if (1..=MAX_CLIENT_ADDRESSES).contains(&addresses.len()) && addresses.iter().all(is_printable) {
+    let has_valid_count = (1..=MAX_CLIENT_ADDRESSES).contains(&addresses.len());
+    if has_valid_count && addresses.iter().all(|address| is_printable(address)) {
         return Ok(());
     }
 
@@ -59,6 +57,11 @@ pub(crate) fn check_client_addresses(addresses: &[String]) -> io::Result<()> {
          {MAX_CLIENT_ADDRESS_BYTES} printable ASCII characters without spaces"
     );
     Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+}
+
+fn is_printable(address: &str) -> bool {
+    (1..=MAX_CLIENT_ADDRESS_BYTES).contains(&address.len())
+        && address.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 #[cfg(test)]

@@ -55,6 +55,8 @@ impl ClientPort {
     fn handshake(&self, connection: &ConnectionHandle, mut envelope: Envelope, hello: &Message) {
         let table = Arc::clone(&self.tables.borrow());
         let naming = naming(&envelope, hello);
+
+        // A client need not know the exact id of the cluster. It learns it from the answer.
         if envelope.cluster.accepts(table.cluster) {
             envelope.cluster = table.cluster;
         }
@@ -90,19 +92,20 @@ impl ClientPort {
                 connection.keep_alive(&answer);
             }
             Err((reason, text)) => {
-                if reason == RefusalReason::NotReady {
-                    // Clients try again many times a second until a coordinator serves.
-                    tracing::debug!(%text, "refused a client connection");
-                } else {
-                    outrigger_net::limited!(
-                        tracing::info!(?reason, %text, "refused a client connection")
-                    );
-                }
-
+                log_refusal(reason, &text);
                 connection.send(&answer, &Message::Refuse { reason, text });
                 connection.hang_up();
             }
         }
+    }
+}
+
+fn log_refusal(reason: RefusalReason, text: &str) {
+    if reason == RefusalReason::NotReady {
+        // Clients try again many times a second until a coordinator serves.
+        tracing::debug!(%text, "refused a client connection");
+    } else {
+        outrigger_net::limited!(tracing::info!(?reason, %text, "refused a client connection"));
     }
 }
 

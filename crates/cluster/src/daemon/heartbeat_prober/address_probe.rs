@@ -15,7 +15,7 @@ use super::reachability::{MAX_UNANSWERED, Reachability};
 use super::{InstanceKeys, Target};
 use crate::coordinator::Input;
 use crate::daemon::datagram;
-use crate::daemon::heartbeat_auth::{self, HeartbeatKey, SIGNED_BYTES};
+use crate::daemon::heartbeat_auth::{Direction, HeartbeatKey, SIGNED_BYTES};
 use crate::failover::heartbeat::{DATAGRAM_BYTES, Heartbeat};
 
 pub(super) struct AddressProbe {
@@ -68,6 +68,7 @@ impl AddressProbe {
         // key is obtained: the instance does not answer, but sends a new key over its connection.
         let signed = self.key().map(|key| key.sign_request(request));
         let request = signed.as_deref().unwrap_or(request);
+
         if self.unanswered >= MAX_UNANSWERED {
             self.reset_socket();
         }
@@ -95,24 +96,17 @@ impl AddressProbe {
         }
     }
 
-    fn on_response(&mut self, mut datagram: &[u8]) {
+    fn on_response(&mut self, datagram: &[u8]) {
         let instance = self.reachability.instance;
-        if self.keys.is_some() {
-            let key = self.key();
-            let verified = key
-                .as_ref()
-                .and_then(|key| key.verify(heartbeat_auth::Direction::Response, datagram));
-            let Some((payload, _)) = verified else {
-                outrigger_net::limited!(tracing::debug!(
-                    %instance,
-                    "ignored a heartbeat that is forged, repeated or too old"
-                ));
-                return;
-            };
-            datagram = payload;
-        }
+        let Some(payload) = self.authenticate(datagram) else {
+            outrigger_net::limited!(tracing::debug!(
+                %instance,
+                "ignored a heartbeat that is forged, repeated or too old"
+            ));
+            return;
+        };
 
-        match Heartbeat::decode(datagram) {
+        match Heartbeat::decode(payload) {
             Ok(heartbeat) => {
                 self.unanswered = 0;
                 self.reachability.record_heartbeat(
@@ -122,12 +116,20 @@ impl AddressProbe {
                 );
                 (self.reachability.on_event)(Input::Heartbeat { from: instance, heartbeat });
             }
-            Err(error) => {
-                outrigger_net::limited!(
-                    tracing::debug!(%instance, %error, "received an invalid heartbeat")
-                )
-            }
+            Err(error) => outrigger_net::limited!(
+                tracing::debug!(%instance, %error, "received an invalid heartbeat")
+            ),
         }
+    }
+
+    /// Returns the payload of a response, unless it should be signed and fails the check.
+    fn authenticate<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
+        if self.keys.is_none() {
+            return Some(datagram);
+        }
+
+        let (payload, _sequence) = self.key()?.verify(Direction::Response, datagram)?;
+        Some(payload)
     }
 
     fn on_error(&mut self, error: &io::Error) {
@@ -166,6 +168,7 @@ impl AddressProbe {
             IpAddr::from(Ipv6Addr::UNSPECIFIED)
         };
 
+        // The configured source cannot be used towards another address family.
         let source = self.source.filter(|source| source.is_ipv4() == to.is_ipv4());
         let socket = datagram::bind_shared(SocketAddr::new(source.unwrap_or(any), 0))?;
         socket.set_nonblocking(true)?;

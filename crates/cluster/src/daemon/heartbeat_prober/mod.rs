@@ -2,9 +2,11 @@
 //! instance.
 //!
 //! One thread serves all sockets, each with its own task. A request goes to every last known
-//! address of every name at once. So neither a look-up nor a lost network costs time.
+//! address of every name at once, so that neither a look-up nor a lost network costs time.
 //!
-//! The coordinator's detector decides whom to probe and what a heartbeat means.
+//! The [detector](crate::failover::detect) decides whom to probe and when an instance is dead. This
+//! module only reports what comes back: a heartbeat, or a refusal. A connected socket gets a refusal
+//! when the host is up and the process is gone, so a crash shows long before a timeout would.
 
 mod address_probe;
 mod reachability;
@@ -20,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
 use self::address_probe::AddressProbe;
-use self::reachability::{DialTurns, Reachability};
+use self::reachability::{DialQueue, Reachability};
 use crate::admin::HeartbeatSecret;
 use crate::coordinator::Input;
 use crate::daemon::heartbeat_auth::HeartbeatKey;
@@ -28,6 +30,7 @@ use crate::failover::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
 
 /// Requests that may wait for one socket. Further ones are dropped, as the network might do.
 const MAX_QUEUED_REQUESTS: usize = 4;
+
 /// Receives the events for the coordinator.
 type EventSink = Arc<dyn Fn(Input) + Send + Sync>;
 
@@ -77,13 +80,13 @@ impl HeartbeatProber {
         let (requests, queue) = unbounded_channel();
         let source = source.filter(|source| !source.is_unspecified());
         let keys = is_signed.then(InstanceKeys::default);
-        let task = ProberTask {
+        let context = ProbeContext {
             source,
             on_event: Arc::new(on_event),
-            instances: BTreeMap::new(),
             keys: keys.clone(),
-            dial_turns: DialTurns::default(),
+            dial_queue: DialQueue::default(),
         };
+        let task = ProberTask { context, instances: BTreeMap::new() };
 
         outrigger_node::internals::spawn_thread("probe", move || {
             runtime.block_on(task.run(queue));
@@ -111,12 +114,10 @@ impl HeartbeatProber {
     }
 }
 
+/// The task that hands each request to the probes of its instance.
 struct ProberTask {
-    source: Option<IpAddr>,
-    on_event: EventSink,
+    context: ProbeContext,
     instances: BTreeMap<InstanceId, ProbedInstance>,
-    keys: Option<InstanceKeys>,
-    dial_turns: DialTurns,
 }
 
 impl ProberTask {
@@ -125,62 +126,88 @@ impl ProberTask {
             let probed = self.instance(ping.to, targets(addresses));
             for sender in &probed.senders {
                 if sender.try_send(ping.encode()).is_err() {
-                    tracing::debug!(to = %ping.to, "dropped a heartbeat request, because earlier \
-                                                    ones are still waiting");
+                    tracing::debug!(
+                        to = %ping.to,
+                        "dropped a heartbeat request, because earlier ones are still waiting"
+                    );
                 }
             }
         }
     }
 
+    /// Returns the probes of an instance. They are started anew if its addresses have changed.
     fn instance(&mut self, instance: InstanceId, addresses: Vec<Target>) -> &ProbedInstance {
-        let is_unchanged =
-            self.instances.get(&instance).is_some_and(|probed| probed.addresses == addresses);
-        if !is_unchanged && self.instances.remove(&instance).is_some() {
-            (self.on_event)(Input::UnreachableAddresses { instance, addresses: Vec::new() });
-        }
+        if self.instances.get(&instance).is_some_and(|probed| probed.addresses != addresses) {
+            self.instances.remove(&instance);
 
-        let source = self.source;
-        let on_event = &self.on_event;
-        let keys = &self.keys;
-        let dial_turns = &self.dial_turns;
-        self.instances.entry(instance).or_insert_with(|| {
-            let reachability = Reachability::new(instance, addresses.clone(), Arc::clone(on_event));
-            let senders = (0..addresses.len()).map(|index| {
-                let (sender, queue) = channel(MAX_QUEUED_REQUESTS);
-                let probe =
-                    AddressProbe::new(Arc::clone(&reachability), index, source, keys.clone());
-                let dials = Arc::clone(&reachability).dial(index, dial_turns.clone());
-
-                // The task ends with its queue, which the `ProbedInstance` owns.
-                tokio::spawn(async {
-                    tokio::select! { () = probe.run(queue) => {}, () = dials => {} }
-                });
-                sender
+            // What was reported about the old addresses no longer holds.
+            (self.context.on_event)(Input::UnreachableAddresses {
+                instance,
+                addresses: Vec::new(),
             });
-            ProbedInstance { senders: senders.collect(), addresses }
-        })
+        }
+        self.instances.entry(instance).or_insert_with(|| self.context.start(instance, addresses))
     }
 }
 
-fn targets(addresses: Vec<String>) -> Vec<Target> {
+/// What the probes of all instances share.
+struct ProbeContext {
+    source: Option<IpAddr>,
+    on_event: EventSink,
+    keys: Option<InstanceKeys>,
+    dial_queue: DialQueue,
+}
+
+impl ProbeContext {
+    /// Starts a task for each address of an instance.
+    fn start(&self, instance: InstanceId, addresses: Vec<Target>) -> ProbedInstance {
+        let reachability =
+            Reachability::new(instance, addresses.clone(), Arc::clone(&self.on_event));
+        let senders = (0..addresses.len()).map(|index| self.spawn(&reachability, index)).collect();
+        ProbedInstance { addresses, senders }
+    }
+
+    /// Starts the task for one address. It ends when the returned sender is dropped.
+    fn spawn(
+        &self,
+        reachability: &Arc<Reachability>,
+        index: usize,
+    ) -> Sender<[u8; DATAGRAM_BYTES]> {
+        let (sender, queue) = channel(MAX_QUEUED_REQUESTS);
+        let udp =
+            AddressProbe::new(Arc::clone(reachability), index, self.source, self.keys.clone());
+        let tcp = Arc::clone(reachability).dial(index, self.dial_queue.clone());
+
+        tokio::spawn(async {
+            tokio::select! {
+                () = udp.run(queue) => {}
+                () = tcp => {}
+            }
+        });
+        sender
+    }
+}
+
+/// Returns one target for each known IP address of these names. It waits for no look-up.
+fn targets(names: Vec<String>) -> Vec<Target> {
     let mut targets = Vec::new();
-    for address in addresses {
-        // A name that cannot be resolved becomes a target without an IP address, which is silent.
-        let mut known = Resolver::system().last_known(&address).unwrap_or_default();
-        if Resolver::system().is_retired(&address) {
+    for name in names {
+        let mut known = Resolver::system().last_known(&name).unwrap_or_default();
+        if Resolver::system().is_retired(&name) {
             known.clear();
         }
 
-        // A name service may rotate its answers.
+        // A name service may rotate its answers, which must not look like a change of addresses.
         known.sort_unstable();
         for resolved in &known {
-            targets.push(Target { name: address.clone(), resolved: Some(*resolved) });
+            targets.push(Target { name: name.clone(), resolved: Some(*resolved) });
         }
+
+        // A name without an IP address is kept, so that it is reported as silent.
         if known.is_empty() {
-            targets.push(Target { name: address, resolved: None });
+            targets.push(Target { name, resolved: None });
         }
     }
-
     targets
 }
 

@@ -1,13 +1,15 @@
 //! The reachability of one instance: which of its addresses answer, on UDP and on TCP.
 //!
-//! A closed UDP port is reported only if every other address refuses too or is silent. An address
-//! that is silent while another one answers is reported, and so is its return.
+//! A refusal tells the detector that the process is gone, so a closed UDP port is reported only if
+//! every other address refuses too or is silent. An address that is silent while another one answers
+//! is reported as unreachable, for the administrator, until it answers again.
 //!
 //! Clients and replicas use TCP, which a firewall may close alone. So an address that answers
 //! datagrams is dialled every few seconds, and is reported as well if that fails.
 
 use std::future::pending;
 use std::mem::take;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,15 +31,15 @@ const DIAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Failed connections in a row after which an address is reported.
 const CLOSED_AFTER: u32 = 2;
 
-/// The least pause between any two connections of a coordinator. In a large cluster, each address
-/// is dialled less often for that.
+/// The shortest pause between any two connections that a coordinator dials. In a large cluster, each
+/// address is therefore dialled less often than [`DIAL_INTERVAL`].
 const DIAL_SPACING: Duration = Duration::from_millis(20);
 
 /// The queue in which all addresses wait to be dialled.
 #[derive(Clone, Default)]
-pub(super) struct DialTurns(Arc<tokio::sync::Mutex<()>>);
+pub(super) struct DialQueue(Arc<tokio::sync::Mutex<()>>);
 
-impl DialTurns {
+impl DialQueue {
     async fn wait(&self) {
         let _turn = self.0.lock().await;
         sleep(DIAL_SPACING).await;
@@ -82,10 +84,22 @@ pub(super) struct Reachability {
     status: Mutex<ProbeStatus>,
 }
 
+/// The lists have one entry for each of [`Reachability::addresses`].
 struct ProbeStatus {
+    /// The results on UDP.
     statuses: Vec<AddressStatus>,
+    /// The results on TCP.
     dials: Vec<DialStatus>,
+    /// The unreachable addresses that the coordinator was last told of.
     reported_silent: Vec<String>,
+}
+
+impl ProbeStatus {
+    /// Returns whether an address answers datagrams but accepts no connections.
+    fn is_tcp_closed(&self, index: usize) -> bool {
+        self.dials.get(index).is_some_and(|dial| dial.failures >= CLOSED_AFTER)
+            && self.statuses.get(index).is_some_and(AddressStatus::answers)
+    }
 }
 
 /// The TCP connections to one address.
@@ -134,22 +148,22 @@ impl Reachability {
 
     /// Dials an address for as long as an open instance answers datagrams there. The next datagram
     /// reports the result.
-    pub(super) async fn dial(self: Arc<Self>, index: usize, turns: DialTurns) {
+    pub(super) async fn dial(self: Arc<Self>, index: usize, queue: DialQueue) {
         let Some(Target { resolved: Some(to), .. }) = self.addresses.get(index) else {
             return pending().await;
         };
         loop {
             sleep(DIAL_INTERVAL).await;
-            turns.wait().await;
-            let is_due =
-                self.status.lock().dials.get_mut(index).is_some_and(|dial| take(&mut dial.is_due));
-            let has_failed = is_due
-                && !matches!(timeout(DIAL_INTERVAL, TcpStream::connect(to)).await, Ok(Ok(_)));
-
+            queue.wait().await;
+            let has_failed = self.take_due_dial(index) && !accepts_connections(*to).await;
             if let Some(dials) = self.status.lock().dials.get_mut(index) {
                 dials.failures = if has_failed { dials.failures.saturating_add(1) } else { 0 };
             }
         }
+    }
+
+    fn take_due_dial(&self, index: usize) -> bool {
+        self.status.lock().dials.get_mut(index).is_some_and(|dial| take(&mut dial.is_due))
     }
 
     /// Returns the configured names whose IP addresses all have one of these indexes.
@@ -179,20 +193,7 @@ impl Reachability {
             (self.on_event)(Input::ConnectionRefused { instance: self.instance });
         }
 
-        let silent = silent_addresses(&probe.statuses);
-        let mut names = self.names(&silent);
-        let is_closed = |index: &usize| {
-            probe.dials.get(*index).is_some_and(|dial| dial.failures >= CLOSED_AFTER)
-                && probe.statuses.get(*index).is_some_and(AddressStatus::answers)
-        };
-        let closed: Vec<_> = (0..self.addresses.len()).filter(is_closed).chain(silent).collect();
-
-        for name in self.names(&closed) {
-            if !names.contains(&name) {
-                names.push(format!("{name} (TCP; it answers on UDP)"));
-            }
-        }
-
+        let names = self.unreachable_names(probe);
         if names != probe.reported_silent {
             tracing::warn!(
                 instance = %self.instance, silent = ?names,
@@ -206,6 +207,26 @@ impl Reachability {
             probe.reported_silent = names;
         }
     }
+
+    /// Returns the names that are silent, followed by those that fail only on TCP.
+    fn unreachable_names(&self, probe: &ProbeStatus) -> Vec<String> {
+        let silent = silent_addresses(&probe.statuses);
+        let mut names = self.names(&silent);
+
+        // A name with several IP addresses is unreachable on TCP if each is closed or silent.
+        let closed = (0..self.addresses.len()).filter(|index| probe.is_tcp_closed(*index));
+        let closed_or_silent: Vec<_> = closed.chain(silent).collect();
+        for name in self.names(&closed_or_silent) {
+            if !names.contains(&name) {
+                names.push(format!("{name} (TCP; it answers on UDP)"));
+            }
+        }
+        names
+    }
+}
+
+async fn accepts_connections(address: SocketAddr) -> bool {
+    matches!(timeout(DIAL_INTERVAL, TcpStream::connect(address)).await, Ok(Ok(_)))
 }
 
 #[cfg(test)]
@@ -252,7 +273,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn processes_that_exit_one_after_the_other_are_no_closed_tcp_port() {
         let (shared, _port) = with_closed_port();
-        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0, DialTurns::default()));
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0, DialQueue::default()));
         for incarnation in 1..20 {
             shared.record_heartbeat(0, incarnation, InstancePhase::Mirror);
             assert_eq!(shared.status.lock().reported_silent, [""; 0]);
@@ -263,7 +284,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_an_open_instance_is_reported_for_a_closed_tcp_port() {
         let (shared, _port) = with_closed_port();
-        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0, DialTurns::default()));
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0, DialQueue::default()));
         for (is_open, reports) in [(false, 0), (true, 1), (false, 0)] {
             for _ in 0..20 {
                 shared.status.lock().dials[0].is_due = is_open;

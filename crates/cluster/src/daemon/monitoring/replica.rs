@@ -14,6 +14,7 @@ use crate::failover::readiness::{Readiness, WaitReason, store_position};
 #[derive(Debug)]
 pub(crate) struct ReplicaReporter {
     due_at: Instant,
+    /// How many steps the replica had taken at the last report.
     ticks: Option<u64>,
     /// Where the replica waited at the last report.
     waited_at: Option<Lsn>,
@@ -35,6 +36,9 @@ impl ReplicaReporter {
         cluster: Option<ClusterReport>,
     ) {
         self.due_at = Instant::now() + INTERVAL;
+
+        // If the replica has taken no step, the last report is left to expire, and the process
+        // counts as hanging.
         if self.ticks.replace(status.ticks) == Some(status.ticks) {
             return;
         }
@@ -43,6 +47,7 @@ impl ReplicaReporter {
         counter!("outrigger_replica_promotions_total").absolute(status.counters.promotions);
         counter!("outrigger_replica_in_sync_exits_total").absolute(status.counters.in_sync_exits);
 
+        // What the replica waits for says more than that it does not serve, but less than a fault.
         let health = match (host.health(status), self.lasting_wait(status)) {
             (Ok(()) | Err(outrigger_node::Unhealthy::NotServing), Some(reason)) => {
                 Err(Unhealthy::NotReady(reason))
@@ -52,7 +57,7 @@ impl ReplicaReporter {
         publish(health, cluster);
     }
 
-    /// Returns what the replica has waited for since the last report.
+    /// Returns what the replica waits for, if it has made no progress since the last report.
     fn lasting_wait(&mut self, status: &Status) -> Option<WaitReason> {
         let readiness = Readiness::of(status);
         let waits_at = readiness.waits_at(status.commit, store_position(status));
