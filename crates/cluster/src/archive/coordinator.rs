@@ -278,8 +278,8 @@ impl ClusterArchive {
             Target::check_name(&name)?;
             tasks.verifier.recheck().await;
 
-            let cause =
-                "a content has no primary, or no snapshot in the archive; see `outrigger state -e`";
+            let cause = "a content (shard) has no primary, or has no snapshot in the archive yet; \
+                         see `outrigger state -e`";
             let point = timeout(POINT_TIMEOUT, tasks.wait_for_cut(name))
                 .await
                 .map_err(|_elapsed| ArchiveError::NotRestorable(cause.to_owned()))?;

@@ -132,7 +132,10 @@ impl InstanceArchive {
 
         let last_upload = Some(LastUpload { epoch, status });
         if let Err(error) = save(&self.path, &Saved { settings, last_upload }) {
-            tracing::warn!(%error, "the result of the last upload is not saved; check the disk");
+            tracing::warn!(
+                %error,
+                "the result of the last upload to the archive cannot be saved; check the disk"
+            );
         }
         closed
     }

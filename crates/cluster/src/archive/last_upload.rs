@@ -36,7 +36,11 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
         .as_ref()
         .is_some_and(|map| map.moves.is_some() || map.shards != shards);
     if is_expanding && follow.is_none() {
-        lines.push("during an expansion, the archive cannot restore the last seconds".to_owned());
+        lines.push(
+            "the archive cannot restore the last seconds before the stop, because an expansion is \
+             in progress"
+                .to_owned(),
+        );
     }
     lines
 }
@@ -59,7 +63,7 @@ fn describe_gap(status: Option<&ArchiveStatus>) -> Option<String> {
         Some(ArchiveStatus { lag_bytes, restorable_until: Some(time), .. }) if *lag_bytes > 0 => {
             format!("lacks the commits after {time} ({lag_bytes} bytes of log)")
         }
-        Some(_) => "cannot be reached, or waits for a snapshot".to_owned(),
+        Some(_) => "cannot be reached, or is still waiting for a snapshot".to_owned(),
         None => "may lack commits, because no primary has reported its last upload".to_owned(),
     })
 }

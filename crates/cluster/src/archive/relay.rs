@@ -72,7 +72,10 @@ impl RelayServer {
             }
             ArchiveRequest::Continue { id } => {
                 let read = self.take_read(id).ok_or_else(|| {
-                    failed("the coordinator has dropped a read; repeat the command")
+                    failed(
+                        "the coordinator has discarded an unfinished read of the archive; repeat \
+                         the command",
+                    )
                 })?;
                 Ok(self.next_part(read))
             }

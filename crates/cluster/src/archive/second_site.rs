@@ -58,8 +58,8 @@ impl FollowSettings {
         let needed = expanded.layout_in(source)?.shards.len();
         if needed > shards {
             return Err(ArchiveError::NotRestorable(format!(
-                "the source was expanded to {needed} contents; give this site as many with \
-                 `outrigger expand`, and it follows on"
+                "the source was expanded to {needed} contents (shards); to keep following it, \
+                 expand this site to the same number with `outrigger expand`"
             )));
         }
 

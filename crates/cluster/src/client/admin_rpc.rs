@@ -76,8 +76,8 @@ impl FailureKind {
     const fn advice(self) -> &'static str {
         match self {
             Self::Unanswered => {
-                "a change needs the coordinator's disk and a majority of the agents: see \
-                 `outrigger state -e`"
+                "the coordinator can make a change only if its disk works and a majority of the \
+                 agents answers; see `outrigger state -e`"
             }
             Self::Denied => "use the certificate of an administrator",
             Self::Agent => "name the coordinator's port, which is 7000 by default",

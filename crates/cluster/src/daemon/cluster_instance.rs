@@ -419,7 +419,8 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
         Services::default().serve_encoded(
             Service::Rows,
             Arc::new(|caller: &ClientHandle, _op, _body| {
-                let text = "an embedder's program serves this content, not the key-value store";
+                let text = "this content (shard) is served by an embedder's program, not by the \
+                            key-value store";
                 caller.refuse(RefusalReason::NoSuchService, text.to_owned());
             }),
         )
@@ -437,8 +438,8 @@ fn serve_or_exit(serve: impl FnOnce() -> io::Result<()>) {
 
     tracing::error!(
         %cause,
-        "this instance cannot serve clients any more, and exits; a mirror takes over, see \
-         `outrigger state -e`"
+        "this instance cannot serve clients any more, and exits so that a mirror can take over; \
+         see `outrigger state -e`"
     );
     print_exit_report(&Error::new(ErrorKind::Closed, format!("clients cannot be served: {cause}")));
 

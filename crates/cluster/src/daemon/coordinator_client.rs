@@ -142,7 +142,10 @@ impl CoordinatorConnection {
         match encode_frame(envelope, message) {
             Ok(head) => {
                 if self.outbox.try_send(head, Vec::new()).is_err() {
-                    tracing::debug!("the coordinator does not read; dropped a message");
+                    tracing::debug!(
+                        "dropped a message, because the coordinator is not reading from the \
+                         connection"
+                    );
                 }
             }
             Err(error) => tracing::error!(
@@ -290,8 +293,8 @@ impl CoordinatorClient {
             Message::Refuse { reason, text } => {
                 tracing::warn!(
                     ?reason, %text,
-                    "the coordinator refused this instance; it cannot serve, see `outrigger state \
-                     -e`"
+                    "the coordinator refused this instance, so it cannot serve; see `outrigger \
+                     state -e`"
                 );
                 self.disconnect();
             }

@@ -135,8 +135,8 @@ impl Drop for HeartbeatResponder {
         for listener in self.listeners.drain(..) {
             if listener.thread.join().is_err() {
                 tracing::error!(
-                    "a heartbeat thread panicked; this instance may have looked dead, report this \
-                     defect"
+                    "a heartbeat thread panicked, so this instance may have looked dead; please \
+                     report this bug"
                 );
             }
         }

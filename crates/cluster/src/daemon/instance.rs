@@ -144,7 +144,10 @@ async fn abandon_rebuild_without_source(
     };
 
     if ReplicaDir::lock(&config.data_dir)?.abandon_rebuild()? {
-        tracing::warn!(%error, "an interrupted rebuild has no source; starting with the old files");
+        tracing::warn!(
+            %error,
+            "no primary can continue the interrupted rebuild; starting with the old files"
+        );
     }
     Ok(())
 }

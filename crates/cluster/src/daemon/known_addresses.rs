@@ -67,8 +67,8 @@ impl KnownAddresses {
                 Ok(()) => self.saved = names,
                 Err(error) => tracing::warn!(
                     %error,
-                    "the addresses of the hosts cannot be saved; a start would need the name \
-                     service, so check the disk"
+                    "the addresses of the hosts cannot be saved, so the next start will depend on \
+                     the name service; check the disk"
                 ),
             }
         }
@@ -126,7 +126,11 @@ pub(crate) fn inherit() -> Result<(), Error> {
 
     let thread = std::thread::Builder::new().name("addresses".to_owned());
     if let Err(error) = thread.spawn(move || keep_reading(&path, known)) {
-        tracing::warn!(%error, "the agent's addresses are not followed; check the thread limit");
+        tracing::warn!(
+            %error,
+            "this process will not notice when its agent learns new host addresses; check the \
+             thread limit"
+        );
     }
     Ok(())
 }
@@ -137,7 +141,11 @@ fn keep_reading(path: &Path, mut known: Names) {
         match read(path, &known) {
             Ok(names) => known = names,
             Err(error) => {
-                outrigger_net::limited!(tracing::warn!(%error, "the addresses stay as they are"));
+                outrigger_net::limited!(tracing::warn!(
+                    %error,
+                    "the agent's file of host addresses cannot be read; keeping the addresses \
+                     that are known"
+                ));
             }
         }
     }

@@ -30,7 +30,10 @@ pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, 
     }
 
     if is_other_generation(found, assigned) {
-        let cause = format!("is of generation {}, not {}", found.cluster, assigned.cluster);
+        let cause = format!(
+            "belongs to generation {} of the cluster, not to generation {}",
+            found.cluster, assigned.cluster
+        );
         return Err(wrong_directory(dir, &cause, "run `outrigger recover`"));
     }
     Ok(found)

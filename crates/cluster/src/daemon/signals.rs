@@ -61,7 +61,7 @@ pub fn die_with(parent: u32) -> Result<(), Error> {
     // The parent may have exited before the call above, in which case no signal will come.
     let is_alive = getppid().is_some_and(|pid| pid.as_raw_nonzero().get().unsigned_abs() == parent);
     if !is_alive {
-        return Err(die_with_error(io::Error::other("the parent has already ended")));
+        return Err(die_with_error(io::Error::other("the parent has already exited")));
     }
     Ok(())
 }

@@ -141,7 +141,7 @@ impl EventLog {
 
         let cause = match administrator {
             Some(name) => format!("{name} asked for it"),
-            None => "the old one no longer served".to_owned(),
+            None => "the old coordinator had stopped serving".to_owned(),
         };
         let text = format!(
             "standby activated: {} replaces {} as the coordinator: {cause}",
@@ -197,10 +197,10 @@ impl EventLog {
                  standby activate --standby {own}`)"
             ),
             None if self.is_below_floor => {
-                "its catalog lacks changes that the voters have seen under its name, as after its \
-                 disk was rolled back or a copy of it ran; activate the standby, or else see \
-                 \"Copies of machines\" in docs/operating/runbook.md for \
-                 `outrigger standby activate --lost`"
+                "its catalog lacks changes that the voters know it has made, which happens if its \
+                 disk was rolled back or a copy of its machine has run; activate the standby, or \
+                 else see \"Copies of machines\" in docs/operating/runbook.md for `outrigger \
+                 standby activate --lost`"
                     .to_owned()
             }
             None => "it does not serve before a majority of the agents has answered it".to_owned(),

@@ -125,7 +125,11 @@ impl EventLoop {
         let voters = Arc::clone(&self.voter_client);
         tokio::spawn(async move {
             if let Err(denial) = voters.activate().await {
-                tracing::warn!(%denial, "an operation cannot activate this standby yet");
+                tracing::warn!(
+                    %denial,
+                    "an operation needs this standby to become the coordinator, but it cannot be \
+                     activated yet"
+                );
             }
         });
     }

@@ -197,8 +197,8 @@ impl Reachability {
         if names != probe.reported_silent {
             tracing::warn!(
                 instance = %self.instance, silent = ?names,
-                "the set of addresses at which an instance does not answer has changed; check \
-                 their networks, see `outrigger state -e`"
+                "the list of an instance's unreachable addresses has changed; check the network \
+                 of any that are listed, and see `outrigger state -e`"
             );
             (self.on_event)(Input::UnreachableAddresses {
                 instance: self.instance,
