@@ -7,8 +7,8 @@
 //! - one [verifies](super::verification) the archived objects;
 //! - on a [second site](super::second_site), one follows the expansions of the source.
 //!
-//! They start anew when the epoch or the settings change. No failover waits for any of them. Only an
-//! expansion does: its rows move once the archive knows that they may.
+//! They start anew when the epoch or the settings change. No failover waits for any of them. Only
+//! an expansion does: its rows move once the archive knows that they may.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};

@@ -1,8 +1,9 @@
 //! An instance's part of the archive: its archiver and, on a second site, its follower.
 //!
 //! The coordinator sends an [`Order`] with the settings about once a second, and gets the status in
-//! return. The instance saves the settings in a file, so that it archives from its start, also while
-//! no coordinator runs. Each order retries what has failed to start; the instance serves regardless.
+//! return. The instance saves the settings in a file, so that it archives from its start, also
+//! while no coordinator runs. Each order retries what has failed to start; the instance serves
+//! regardless.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,13 +1,13 @@
 //! Records in the archive how the rows are distributed over the shards, and when.
 //!
 //! The shards upload their logs independently, so a restore must know which partition map goes with
-//! which positions in them. After each survey, the recorder writes the layout together with a *cut*:
-//! a position in each shard's log, all taken while the partition map did not change.
+//! which positions in them. After each survey, the recorder writes the layout together with a
+//! *cut*: a position in each shard's log, all taken while the partition map did not change.
 //!
-//! While rows move, the archive can be restored only up to the latest cut. Once the layout is settled,
-//! its *period* stays open: as soon as the shards have uploaded its first cut, their further uploads
-//! alone extend it. The period must be closed before rows move again, so an expansion waits for the
-//! recorder.
+//! While rows move, the archive can be restored only up to the latest cut. Once the layout is
+//! settled, its *period* stays open: as soon as the shards have uploaded its first cut, their
+//! further uploads alone extend it. The period must be closed before rows move again, so an
+//! expansion waits for the recorder.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -100,7 +100,8 @@ impl<'a> LayoutRecorder<'a> {
         })
     }
 
-    /// Writes the layout and the cut of a survey to the archive, and notes the result in the report.
+    /// Writes the layout and the cut of a survey to the archive, and notes the result in the
+    /// report.
     async fn record(
         &mut self,
         location: Location,
@@ -158,8 +159,8 @@ impl<'a> LayoutRecorder<'a> {
         .await
     }
 
-    /// Returns whether the archive has the log up to the first cut of its newest layout. If not, the
-    /// primaries upload it now, because their next regular upload may be an hour away.
+    /// Returns whether the archive has the log up to the first cut of its newest layout. If not,
+    /// the primaries upload it now, because their next regular upload may be an hour away.
     async fn upload_first_cut(&self) -> bool {
         let tasks = self.tasks;
         let Some(archive) = self.archive.clone() else { return false };
@@ -175,8 +176,8 @@ impl<'a> LayoutRecorder<'a> {
     }
 }
 
-/// A new shard needs an archived position before its first row, because a second site follows it from
-/// there.
+/// A new shard needs an archived position before its first row, because a second site follows it
+/// from there.
 fn may_receive_rows(report: &ShardReport, survey: &Survey) -> bool {
     let shard = report.shard.0;
     let is_in_use = survey.layout.shards.contains(&shard);

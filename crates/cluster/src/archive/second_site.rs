@@ -1,8 +1,8 @@
 //! How a second site follows an expansion of its source, and how it is promoted.
 //!
 //! The followers repeat the source's moves of rows like any other log, each at its own pace. So
-//! between two layouts a row may have left one shard and not yet reached the other. The site therefore
-//! crosses an expansion in two changes of its catalog:
+//! between two layouts a row may have left one shard and not yet reached the other. The site
+//! therefore crosses an expansion in two changes of its catalog:
 //!
 //! 1. The settings name the source's new layout, which lets the followers go on towards it.
 //! 2. Once all of them have reached it, the catalog gets its partition map.
@@ -90,7 +90,8 @@ impl FollowSettings {
         Ok(Some(Change::SetArchiveSettings { expected: Some(settings.encode()), value }))
     }
 
-    /// Returns the change to the new partition map, once all its shards have reached the new layout.
+    /// Returns the change to the new partition map, once all its shards have reached the new
+    /// layout.
     fn end_transit(
         &self,
         own_version: u64,

@@ -1,8 +1,8 @@
 //! A survey: one round in which the coordinator sends an order to all instances.
 //!
-//! Each instance answers with the status of its archiver, and a primary also with its position in the
-//! log. The positions form a consistent cut if every shard has reported one, and the partition map
-//! was the same before and after.
+//! Each instance answers with the status of its archiver, and a primary also with its position in
+//! the log. The positions form a consistent cut if every shard has reported one, and the partition
+//! map was the same before and after.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -251,8 +251,8 @@ pub(crate) fn layout(state: &CatalogState) -> Layout {
     }
 }
 
-/// Combines the reports of a shard's replicas. They have read the archive at different times, so the
-/// most advanced report counts.
+/// Combines the reports of a shard's replicas. They have read the archive at different times, so
+/// the most advanced report counts.
 fn merge(shard: ShardId, reports: &[ShardReport]) -> ShardReport {
     let newest = reports
         .iter()

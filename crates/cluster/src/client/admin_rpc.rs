@@ -1,7 +1,8 @@
 //! The client for administrative requests to the coordinator. Every wait is bounded.
 //!
-//! A command knows the addresses of the coordinator and of its standby, but not which of them serves
-//! now. So [`ask_coordinator`] tries them all, and reports the most informative failure first.
+//! A command knows the addresses of the coordinator and of its standby, but not which of them
+//! serves now. So [`ask_coordinator`] tries them all, and reports the most informative failure
+//! first.
 
 use std::fs::read_to_string;
 use std::time::Duration;

@@ -34,14 +34,14 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 ///
 /// The coordinator sends every change, so a lookup is answered from memory: make one for each
 /// attempt. The locator follows the activation of the standby and a new generation, and keeps its
-/// last routes while no coordinator serves. A route may be out of date, which is harmless, because a
-/// deposed primary can neither commit nor confirm a read. [`Self::routes_age`] tells how old the routes
-/// are.
+/// last routes while no coordinator serves. A route may be out of date, which is harmless, because
+/// a deposed primary can neither commit nor confirm a read. [`Self::routes_age`] tells how old the
+/// routes are.
 ///
-/// A locator belongs to the first cluster that answers. If it is refused, or finds another cluster at
-/// one of its addresses, and no coordinator confirms its routes, lookups fail with
-/// [`ErrorKind::Refused`] until one does. A cluster that was created anew or restored from an archive
-/// is another cluster, and needs a new locator.
+/// A locator belongs to the first cluster that answers. If it is refused, or finds another cluster
+/// at one of its addresses, and no coordinator confirms its routes, lookups fail with
+/// [`ErrorKind::Refused`] until one does. A cluster that was created anew or restored from an
+/// archive is another cluster, and needs a new locator.
 ///
 /// Clones share one thread and its connections, which close with the last clone. The async methods
 /// need a tokio runtime, and are cancel safe.
@@ -236,8 +236,8 @@ impl Locator {
         Self { timeout, ..self.clone() }
     }
 
-    /// Returns the latest routes. Waits only until a coordinator has answered for the first time, or
-    /// while the locator is refused.
+    /// Returns the latest routes. Waits only until a coordinator has answered for the first time,
+    /// or while the locator is refused.
     ///
     /// # Errors
     /// [`ErrorKind::Unreachable`] if none has answered within the time limit.
@@ -250,10 +250,10 @@ impl Locator {
     /// none ever has. The acting coordinator does so every second, so an age of more than a few
     /// seconds means that the locator may be missing failovers.
     ///
-    /// A small age proves only that the locator hears a coordinator that takes itself for the acting
-    /// one, and has heard of no later one. If the two are cut off together while the standby is
-    /// activated, the age stays small although the routes are out of date. Epochs still keep a deposed
-    /// primary from committing and from confirming a read.
+    /// A small age proves only that the locator hears a coordinator that takes itself for the
+    /// acting one, and has heard of no later one. If the two are cut off together while the standby
+    /// is activated, the age stays small although the routes are out of date. Epochs still keep a
+    /// deposed primary from committing and from confirming a read.
     #[must_use]
     pub fn routes_age(&self) -> Option<Duration> {
         self.known.borrow().confirmed.as_ref().map(|last| last.at.elapsed())
@@ -288,7 +288,8 @@ impl Locator {
     /// give it a short time limit, because a connection can also fail without a failover.
     ///
     /// # Errors
-    /// As [`Self::routes`], or [`ErrorKind::Timeout`] if there is no other one within the time limit.
+    /// As [`Self::routes`], or [`ErrorKind::Timeout`] if there is no other one within the time
+    /// limit.
     pub async fn next_primary(&self, seen: &Primary) -> Result<Primary, Error> {
         self.wait(|routes| {
             let primary = find_primary(routes, seen.shard)?;
@@ -401,8 +402,8 @@ async fn watch_routes(
     address: &str,
     known: &watch::Sender<Known>,
 ) -> Result<Infallible, RpcError> {
-    // The role `Client` leads to the router of rows, which a standby does not open. Rights come from
-    // the certificate, whatever the role is.
+    // The role `Client` leads to the router of rows, which a standby does not open. Rights come
+    // from the certificate, whatever the role is.
     let target = RpcTarget {
         addresses: vec![address.to_owned()],
         cluster: client.id(),

@@ -60,8 +60,9 @@ impl Routes {
             return;
         }
 
-        // A coordinator knows the addresses only of the instances that are connected to it. A primary
-        // keeps serving without that connection, so its addresses hold until its epoch ends.
+        // A coordinator knows the addresses only of the instances that are connected to it. A
+        // primary keeps serving without that connection, so its addresses hold until its epoch
+        // ends.
         if received.version.generation == self.version.generation {
             for (shard, route) in &mut received.shards {
                 if let Some(known) = self.shards.remove(shard)
@@ -83,7 +84,8 @@ pub struct Primary {
     /// The shard that it serves.
     pub shard: ShardId,
     /// What the instance has [announced](crate::ClusterInstance::announce), usually one address on
-    /// each network. The list is never empty. [`Locator::connect`](crate::Locator::connect) tries all.
+    /// each network. The list is never empty. [`Locator::connect`](crate::Locator::connect) tries
+    /// all.
     pub addresses: Vec<String>,
     /// The number of its epoch, which grows with every failover and switchover.
     pub epoch: u64,
@@ -119,8 +121,8 @@ pub(crate) struct WatchRoutes {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RoutesUpdate {
     Changed(Routes),
-    /// The version in the request is the one that this coordinator publishes. It takes itself for the
-    /// acting one, but may not have heard of its successor.
+    /// The version in the request is the one that this coordinator publishes. It takes itself for
+    /// the acting one, but may not have heard of its successor.
     Unchanged,
 }
 

@@ -11,8 +11,8 @@
 //! | `restore-content` | `--config FILE` |
 //!
 //! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild
-//! prints its progress as lines of JSON, and a process that fails prints its error as the last line.
-//! [`ClusterInstance::run_if_started_by_agent`] does all of that.
+//! prints its progress as lines of JSON, and a process that fails prints its error as the last
+//! line. [`ClusterInstance::run_if_started_by_agent`] does all of that.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -90,9 +90,10 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     /// it before anything else and outside of any async runtime, and return the exit code from
     /// `main`. Otherwise returns `None` at once.
     ///
-    /// `options` are those of [`Node::open_with`](outrigger_node::Node::open_with): `()` for a state
-    /// machine in memory, the value of an external one, or the `Engine`. The agent also starts the
-    /// program to rebuild or restore a replica, which uses `options` and does not call `serve`.
+    /// `options` are those of [`Node::open_with`](outrigger_node::Node::open_with): `()` for a
+    /// state machine in memory, the value of an external one, or the `Engine`. The agent also
+    /// starts the program to rebuild or restore a replica, which uses `options` and does not call
+    /// `serve`.
     ///
     /// `serve` runs on a thread of its own as soon as the instance is open, also on a mirror. If it
     /// fails or panics, the process exits, so that another replica takes over. Write logs to
@@ -122,19 +123,20 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         &self.handle
     }
 
-    /// Returns the status of the replica, with its role, its LSNs and the configuration of the shard.
+    /// Returns the status of the replica, with its role, its LSNs and the configuration of the
+    /// shard.
     #[must_use]
     pub fn status(&self) -> Status {
         self.replica.status()
     }
 
     /// Announces where this instance serves its clients, who find it with a
-    /// [`Locator`](crate::Locator). Call it as soon as you listen, also on a mirror. It does not wait,
-    /// and holds until the next call or until the process exits.
+    /// [`Locator`](crate::Locator). Call it as soon as you listen, also on a mirror. It does not
+    /// wait, and holds until the next call or until the process exits.
     ///
     /// The address is any text that your clients understand, such as `host:port` or a URL. The
-    /// wildcards `0.0.0.0` and `[::]` stand for each of the host's addresses in the cluster, so that
-    /// clients reach the instance on any of its networks.
+    /// wildcards `0.0.0.0` and `[::]` stand for each of the host's addresses in the cluster, so
+    /// that clients reach the instance on any of its networks.
     ///
     /// # Errors
     /// The address is empty, longer than 255 bytes, or not printable ASCII without spaces.
@@ -142,8 +144,8 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         self.announce_all([client_address])
     }
 
-    /// Like [`Self::announce`], for an instance that has a listener or a URL on each network. Clients
-    /// try the addresses in this order.
+    /// Like [`Self::announce`], for an instance that has a listener or a URL on each network.
+    /// Clients try the addresses in this order.
     ///
     /// # Errors
     /// As [`Self::announce`], or there is no address, or there are more than 32.

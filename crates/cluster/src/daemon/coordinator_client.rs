@@ -1,9 +1,9 @@
 //! An instance's client of the coordinator: one connection, re-established whenever it is lost.
 //!
 //! The coordinator is the replica's [`ConfigStore`]. The replica's reads, proposals and reports go
-//! out over this connection, and each recorded configuration comes back over it. That is how a mirror
-//! learns that it has been promoted. The instance dials the coordinator and the standby in turn, and
-//! only the one that serves accepts it.
+//! out over this connection, and each recorded configuration comes back over it. That is how a
+//! mirror learns that it has been promoted. The instance dials the coordinator and the standby in
+//! turn, and only the one that serves accepts it.
 //!
 //! No call waits. A message that cannot be sent is dropped, because the replica asks again. The
 //! exception is the report of a truncation: the coordinator keeps reports only in memory until a

@@ -160,9 +160,9 @@ impl VerifiedRequest<'_> {
 }
 
 impl HeartbeatKeyring {
-    /// Starts without keys. Whenever a request is not signed with a known key, `send_key` gets a new
-    /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
-    /// own, which exits with the keyring.
+    /// Starts without keys. Whenever a request is not signed with a known key, `send_key` gets a
+    /// new one and returns whether a coordinator accepted it. It may block: it runs on a thread of
+    /// its own, which exits with the keyring.
     pub(crate) fn start(
         send_key: impl Fn(HeartbeatSecret) -> bool + Send + 'static,
     ) -> Result<Self, Error> {

@@ -1,14 +1,15 @@
-//! The process of an instance: one replica of one shard, and the application that serves its clients.
+//! The process of an instance: one replica of one shard, and the application that serves its
+//! clients.
 //!
 //! An instance does not choose its role. It recovers its log, connects to the coordinator, and
 //! becomes the primary or a mirror as the shard's configuration says. It answers heartbeats from
 //! before its log is recovered until it is closed, so that a long recovery does not look like a
 //! crash.
 //!
-//! An incremental `outrigger recover` needs nothing special here. The instance is started on its old
-//! files, and its replica compares histories with the primary, truncates what the primary lacks, and
-//! receives only the rest of the log. If the primary cannot serve it that way, the instance exits
-//! with the reason, and a [rebuild](super::rebuild) must replace its files.
+//! An incremental `outrigger recover` needs nothing special here. The instance is started on its
+//! old files, and its replica compares histories with the primary, truncates what the primary
+//! lacks, and receives only the rest of the log. If the primary cannot serve it that way, the
+//! instance exits with the reason, and a [rebuild](super::rebuild) must replace its files.
 //!
 //! Nothing in the data directory is opened before its lock is held. SIGTERM and Ctrl-C shut the
 //! instance down cleanly, and it exits by itself when its replica fails.
@@ -107,7 +108,9 @@ pub fn run_instance(
     let ended_by = runtime.block_on(async {
         tokio::select! {
             // These three run for as long as the instance does.
-            never = keep_connected(config, config_path, &running.coordinator, tls) => match never {},
+            never = keep_connected(config, config_path, &running.coordinator, tls) => {
+                match never {}
+            }
             never = keep_reporting(&running.host) => match never {},
             () = remove_when_in_sync(dir, replica) => Ok(Stop::Terminated),
 
@@ -133,8 +136,8 @@ fn is_of_earlier_generation(config: &InstanceConfig) -> bool {
         .is_some_and(|found| !found.is_later_than(config.identity.cluster))
 }
 
-/// Returns to the old files of an interrupted rebuild if no primary could continue it. They may hold
-/// the only copy of commits by now.
+/// Returns to the old files of an interrupted rebuild if no primary could continue it. They may
+/// hold the only copy of commits by now.
 async fn abandon_rebuild_without_source(
     config: &InstanceConfig,
     tls: Option<&Tls>,

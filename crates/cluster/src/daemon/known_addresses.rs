@@ -51,7 +51,8 @@ impl KnownAddresses {
         let Some(Ok(backup)) = state.backup_body().map(CatalogBackup::decode) else { return };
         self.updates = self.updates.wrapping_add(1);
 
-        // A refresh takes two calls: the first starts the look-ups, and the second finds their results.
+        // A refresh takes two calls: the first starts the look-ups, and the second finds their
+        // results.
         let is_refresh_due = self.updates % UPDATES_PER_REFRESH < 2;
         let mut names = self.saved.clone();
         for name in backup.rows.hosts.values().flat_map(host_names) {

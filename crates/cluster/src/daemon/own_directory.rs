@@ -39,7 +39,8 @@ pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, 
     Ok(found)
 }
 
-/// The kind of this error tells the agent that the files are not at fault, and must not be replaced.
+/// The kind of this error tells the agent that the files are not at fault, and must not be
+/// replaced.
 fn wrong_directory(dir: &Path, cause: &str, advice: &str) -> Error {
     Error::path(dir, cause, advice).with_kind(ErrorKind::System)
 }
@@ -51,8 +52,8 @@ pub(super) fn other_generation(dir: &Path, assigned: Identity) -> Option<Cluster
     (is_own && is_other_generation(found, assigned)).then_some(found.cluster)
 }
 
-/// S11: sets the assigned instance's files aside if they are of another generation, because they may
-/// hold the last copy of commits.
+/// S11: sets the assigned instance's files aside if they are of another generation, because they
+/// may hold the last copy of commits.
 ///
 /// # Errors
 /// The directory is locked, or a file cannot be moved. The call can be repeated.
@@ -65,8 +66,8 @@ fn is_other_generation(found: Identity, assigned: Identity) -> bool {
     found.cluster != assigned.cluster && found.cluster.is_same_cluster(assigned.cluster)
 }
 
-/// Returns when the log of a running process, or the volume of its store, has been deleted or hidden.
-/// Its open files would go on accepting writes that nobody can read again.
+/// Returns when the log of a running process, or the volume of its store, has been deleted or
+/// hidden. Its open files would go on accepting writes that nobody can read again.
 pub(super) async fn removed(dir: &Path) -> Error {
     let [log, store] = DataPart::both(dir);
     tokio::select! {

@@ -113,8 +113,8 @@ impl Socket {
     }
 }
 
-/// Parses an address that the kernel has printed: 32-bit words in hexadecimal, each in the machine's
-/// byte order.
+/// Parses an address that the kernel has printed: 32-bit words in hexadecimal, each in the
+/// machine's byte order.
 fn parse_ip(hex: &str) -> Option<IpAddr> {
     let bytes: Vec<_> = (0..hex.len())
         .step_by(8)

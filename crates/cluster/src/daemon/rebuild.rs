@@ -1,7 +1,8 @@
 //! The process that rebuilds a stopped instance from its primary.
 //!
-//! The agent runs it in the place of an [instance](super::instance) that cannot catch up from its own
-//! files, and starts the instance once it has succeeded. [`ReplicaDir::rebuild`] does the copying.
+//! The agent runs it in the place of an [instance](super::instance) that cannot catch up from its
+//! own files, and starts the instance once it has succeeded. [`ReplicaDir::rebuild`] does the
+//! copying.
 
 use outrigger_node::internals::{RebuildOptions, ReplicaDir};
 use outrigger_node::{Certificates, Error, ProcessKind};

@@ -73,8 +73,8 @@ fn check_address_free_after(holder: u32, address: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Reserves all the IP addresses of a name that belong to this host, because a peer may know only one
-/// of them.
+/// Reserves all the IP addresses of a name that belong to this host, because a peer may know only
+/// one of them.
 fn reserve_address(address: &str) -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
     let mut found = Vec::new();
     let mut reason = io::ErrorKind::AddrNotAvailable.into();

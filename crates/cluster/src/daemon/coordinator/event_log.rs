@@ -2,7 +2,8 @@
 //!
 //! [`Journal`] finds most events by comparing each state of the cluster with the one before. This
 //! module adds the two that concern the process itself: its activation, and the failure of its
-//! disk. The event loop sends each event to the process's log, the history and the agents concerned.
+//! disk. The event loop sends each event to the process's log, the history and the agents
+//! concerned.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -223,8 +224,8 @@ fn is_excluded(catalog: &CatalogState, dbid: Dbid) -> bool {
     config.is_some_and(|config| config.is_excluded(row.instance))
 }
 
-/// Fills in what the journal has not seen from the instance's last entry in the history. An incident
-/// may have begun under an earlier coordinator, and the journal is kept only in memory.
+/// Fills in what the journal has not seen from the instance's last entry in the history. An
+/// incident may have begun under an earlier coordinator, and the journal is kept only in memory.
 fn complete_from_history(incident: &mut Incident, catalog: &CatalogState, dbid: Dbid) {
     let Some(last) = catalog.history.iter().rfind(|entry| entry.dbid == Some(dbid)) else { return };
     if incident.is_inherited {

@@ -11,9 +11,10 @@
 //! its result comes back as another event.
 //!
 //! A failover passes through this loop three times. First the coordinator learns that a primary is
-//! dead, because its agent reports the exit or because [`Action::Ping`] gets a refusal or no answer.
-//! Then [`Action::Append`] writes the mirror's promotion to the catalog's log. Once that record is
-//! committed and applied, the router gets new routes, and [`Action::Send`] tells the mirror.
+//! dead, because its agent reports the exit or because [`Action::Ping`] gets a refusal or no
+//! answer. Then [`Action::Append`] writes the mirror's promotion to the catalog's log. Once that
+//! record is committed and applied, the router gets new routes, and [`Action::Send`] tells the
+//! mirror.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

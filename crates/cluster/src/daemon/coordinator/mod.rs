@@ -2,8 +2,8 @@
 //! function on top.
 //!
 //! The coordinator and its standby run the same code. A process acts as the coordinator only while
-//! the voters record it as the catalog's primary; otherwise it follows the catalog's log. It acts on
-//! and reports only what the catalog has applied. SIGTERM and Ctrl-C shut it down cleanly.
+//! the voters record it as the catalog's primary; otherwise it follows the catalog's log. It acts
+//! on and reports only what the catalog has applied. SIGTERM and Ctrl-C shut it down cleanly.
 //!
 //! - [`startup`] opens the replica, and connects the sources of [`events`] to their queue.
 //! - [`event_loop`] steps the coordinator and carries out its actions. Parts of it are in

@@ -130,8 +130,8 @@ impl EventLoop {
     }
 
     /// Records the state of this process's disk, and exits if it hangs and the standby can take
-    /// over. The standby replaces only a silent coordinator, and a clean shutdown would wait for the
-    /// disk.
+    /// over. The standby replaces only a silent coordinator, and a clean shutdown would wait for
+    /// the disk.
     fn check_disk(&mut self, status: &Status) {
         let delay = self.host.probe_delay();
         self.event_log.set_disk_state(delay, status.paused.as_ref().and_then(DiskError::shortage));

@@ -36,7 +36,8 @@ pub(super) async fn keep_complete(
     }
 }
 
-/// Returns the map that is due. The shards of an expansion are listed together, once all are in sync.
+/// Returns the map that is due. The shards of an expansion are listed together, once all are in
+/// sync.
 fn next_map(table: &RoutingTable) -> Option<PartitionMap> {
     let conditions = table.move_conditions.as_ref()?;
     let may_add_shards = conditions.is_layout_complete && !conditions.is_cancelled;

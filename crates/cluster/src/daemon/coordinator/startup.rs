@@ -295,8 +295,8 @@ fn cluster_archive(client: RpcClient, events: EventSender) -> ClusterArchive {
     )
 }
 
-/// Tells the event loop when the replica begins or ceases to be the catalog's primary, which is when
-/// this process begins or ceases to be the coordinator.
+/// Tells the event loop when the replica begins or ceases to be the catalog's primary, which is
+/// when this process begins or ceases to be the coordinator.
 fn forward_replica_events(replica: &Replica, events: &EventSender) {
     let sender = events.clone();
     replica.on_event(move |event| {

@@ -5,8 +5,9 @@
 //! address of every name at once, so that neither a look-up nor a lost network costs time.
 //!
 //! The [detector](crate::failover::detect) decides whom to probe and when an instance is dead. This
-//! module only reports what comes back: a heartbeat, or a refusal. A connected socket gets a refusal
-//! when the host is up and the process is gone, so a crash shows long before a timeout would.
+//! module only reports what comes back: a heartbeat, or a refusal. A connected socket gets a
+//! refusal when the host is up and the process is gone, so a crash shows long before a timeout
+//! would.
 
 mod address_probe;
 mod reachability;

@@ -1,8 +1,8 @@
 //! The reachability of one instance: which of its addresses answer, on UDP and on TCP.
 //!
 //! A refusal tells the detector that the process is gone, so a closed UDP port is reported only if
-//! every other address refuses too or is silent. An address that is silent while another one answers
-//! is reported as unreachable, for the administrator, until it answers again.
+//! every other address refuses too or is silent. An address that is silent while another one
+//! answers is reported as unreachable, for the administrator, until it answers again.
 //!
 //! Clients and replicas use TCP, which a firewall may close alone. So an address that answers
 //! datagrams is dialled every few seconds, and is reported as well if that fails.
@@ -31,8 +31,8 @@ const DIAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Failed connections in a row after which an address is reported.
 const CLOSED_AFTER: u32 = 2;
 
-/// The shortest pause between any two connections that a coordinator dials. In a large cluster, each
-/// address is therefore dialled less often than [`DIAL_INTERVAL`].
+/// The shortest pause between any two connections that a coordinator dials. In a large cluster,
+/// each address is therefore dialled less often than [`DIAL_INTERVAL`].
 const DIAL_SPACING: Duration = Duration::from_millis(20);
 
 /// The queue in which all addresses wait to be dialled.
