@@ -1,8 +1,14 @@
-//! Errors of the command line: one line with what happened, where, the likely cause, and what to
-//! do.
+//! How a command ends: with a [`Verdict`] if it ran to its end, and otherwise with an [`Error`].
 //!
-//! Exit codes are 0, 1 (wrong or partial result), 2 (error) and 130 (interrupted). Clap words the
-//! errors of the command line itself (exit code 2).
+//! An error is printed as one line, which says what failed, where, why, and what to do. Scripts
+//! decide by the exit code, so the variants exist mainly to choose it:
+//!
+//! | code | meaning |
+//! |---|---|
+//! | 0 | success, a dry run, or a reader that has closed the pipe |
+//! | 1 | the result is wrong or incomplete, so the command may have changed something |
+//! | 2 | any other error; clap uses it too, for a malformed command line |
+//! | 130 | the command was interrupted |
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -57,7 +63,7 @@ pub enum Error {
     /// Ctrl-C, or another signal that kills the process.
     #[error("interrupted; {left}")]
     Interrupted {
-        /// The remaining effects of the command.
+        /// The state in which the interruption has left the work.
         left: String,
     },
     /// A file of rows is invalid.
@@ -65,8 +71,8 @@ pub enum Error {
     Rows {
         /// The path of the file, or the name of rows that are built in.
         input: String,
-        /// The line, counted from 1; 0 if the error has no line.
-        line: usize,
+        /// The line, counted from 1; `None` if the error concerns the whole file.
+        line: Option<usize>,
         /// The problem, with advice.
         cause: String,
     },
@@ -122,36 +128,44 @@ pub enum Error {
     Partial(String),
 }
 
-/// Displays as `: line N`, or as nothing for line 0.
-struct LineSuffix(usize);
+/// Displays as `: line N`, or as nothing.
+struct LineSuffix(Option<usize>);
 
 impl fmt::Display for LineSuffix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 == 0 { Ok(()) } else { write!(f, ": line {}", self.0) }
+        match self.0 {
+            Some(line) => write!(f, ": line {line}"),
+            None => Ok(()),
+        }
     }
 }
 
 impl Error {
+    /// An operation on a file has failed. `what` is a phrase such as "cannot be read".
     #[doc(hidden)]
     pub fn file(what: &str, path: &Path, cause: io::Error) -> Self {
         LibraryError::file(what, path, cause).into()
     }
 
+    /// An error of the library that concerns this directory.
     #[doc(hidden)]
     pub fn at(dir: impl AsRef<Path>, error: impl Into<LibraryError>) -> Self {
         LibraryError::at(dir, error).into()
     }
 
+    /// A file or directory is not what the command needs.
     #[doc(hidden)]
     pub fn path(path: impl AsRef<Path>, cause: impl fmt::Display, advice: &str) -> Self {
         LibraryError::path(path, cause, advice).into()
     }
 
+    /// The operating system has denied a resource, such as a thread.
     #[doc(hidden)]
     pub fn system(what: &str, cause: impl fmt::Display, advice: &str) -> Self {
         LibraryError::system(what, cause.to_string(), advice).into()
     }
 
+    /// A request to the process at `address` has failed.
     #[doc(hidden)]
     pub fn peer(
         address: impl fmt::Display,
@@ -162,14 +176,26 @@ impl Error {
         LibraryError::peer(address, what, cause, advice).into()
     }
 
+    /// A line of a file that the user has written is invalid.
     #[doc(hidden)]
     pub fn config(path: impl AsRef<Path>, line: usize, cause: impl fmt::Display) -> Self {
         LibraryError::config(path, line, cause).into()
     }
 
+    /// The request is well-formed, but is not carried out.
     #[doc(hidden)]
     pub fn refused(reason: impl fmt::Display) -> Self {
         LibraryError::refused(reason).into()
+    }
+
+    /// The value of `option` is invalid, or the option is missing.
+    pub(crate) fn option(option: &'static str, cause: impl fmt::Display) -> Self {
+        Self::Option { option, cause: cause.to_string() }
+    }
+
+    /// The command has not achieved all that was requested.
+    pub(crate) fn partial(text: impl fmt::Display) -> Self {
+        Self::Partial(text.to_string())
     }
 
     /// Creates the error for the log in `dir`.
@@ -186,13 +212,13 @@ impl Error {
         }
     }
 
-    /// Returns the message to print, or `None` if nobody reads it.
+    /// Returns the message to print, or `None` if the command ends silently.
     pub fn message(&self) -> Option<String> {
         if matches!(self, Self::OutputClosed | Self::DryRun) {
             return None;
         }
 
-        // The cause may have several lines.
+        // A cause may span several lines, as those of the TOML parser do.
         let text = self.to_string();
         let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         Some(lines.join("; "))

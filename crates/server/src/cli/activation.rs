@@ -1,16 +1,25 @@
-//! `outrigger standby activate`.
+//! `outrigger standby activate`: makes the standby the coordinator.
 //!
-//! The activation is sent to the standby itself, because the coordinator may be gone. With `--lost`
-//! the command forces a recovery instead ([`super::forced_recovery`]).
+//! 1. The command finds the standby by asking the agents, because the coordinator may be gone.
+//! 2. If the standby was stopped with its cluster, its agent starts it.
+//! 3. The command sends [`Request::Activate`] to the standby itself, which asks the voters to record
+//!    it as the catalog's primary in a new epoch. That needs a majority of the votes, and a standby
+//!    that is in sync. So no change of the catalog is lost, and the old coordinator can commit no
+//!    further one.
+//! 4. The command waits until the standby answers as the coordinator.
+//!
+//! If either condition fails, only `--lost` helps. With it the command forces a recovery instead
+//! ([`super::forced_recovery`]).
 
 use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::internals::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::internals::{
-    AgentRequest, Dbid, ForcedRecoveryOptions, Host, ProcessState, ask_coordinator,
+    AgentRequest, Dbid, ForcedRecoveryOptions, Host, InstanceInventory, ProcessState,
+    ask_coordinator,
 };
-use outrigger_replica::internals::DenialReason;
+use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
 
@@ -56,6 +65,7 @@ impl ActivateStandby {
         let agents = self.agents().await;
         let Some(lost) = self.lost else { return self.activate(agents).await };
 
+        // `--lost ""` names no host, like `--lost` alone.
         let options = ForcedRecoveryOptions::default()
             .with_agents(agents)
             .with_lost(lost.into_iter().filter(|host| !host.is_empty()).collect())
@@ -78,45 +88,31 @@ impl ActivateStandby {
         }
 
         let survey = HostSurvey::beside(cluster, &address.coordinator).await;
-        survey.into_iter().flat_map(|survey| survey.hosts).map(|(host, _)| host).collect()
+        survey.into_iter().flat_map(|survey| survey.hosts).map(|asked| asked.host).collect()
     }
 
     async fn activate(&self, agents: Vec<Host>) -> Result<Verdict, Error> {
         let client = &self.client;
         let survey = HostSurvey::ask(&client.cluster, agents).await;
-        let known = survey.standby().map(|(_, standby)| standby.spec.addresses.join(","));
-        let Some(address) = self.standby.clone().or(known) else {
-            let cause = "give the address of the process to activate".to_owned();
-            let unknown = Error::Option { option: "--standby", cause };
-            return Err(survey.diagnosis().map_or(unknown, Error::refused));
-        };
+        let address = self.standby_address(&survey)?;
 
         let mut plan = Page::default();
         plan.line(format!("plan: make the process at {address} the coordinator"));
         let cluster = client.address.label();
         self.confirm.plan_for(&cluster, &plan, client.json, "Activate the standby?")?;
 
-        let until = Instant::now() + client.timeouts.stall();
+        let deadline = Instant::now() + client.timeouts.stall();
         let was_started = self.start_if_stopped(&survey, &address).await?;
-        let text = loop {
-            let max_wait = client.timeouts.stall();
-            match ask_coordinator(&client.cluster, &address, &Request::Activate, max_wait).await {
-                Ok(Answer::Done { text }) => break text,
-                Ok(Answer::Denied(denial))
-                    if matches!(
-                        denial.reason,
-                        DenialReason::DataLoss | DenialReason::NoMajority
-                    ) =>
-                {
-                    let command = survey.forced_recovery_command();
-                    return Err(Error::refused(format!(
-                        "{denial}; if the hosts that do not answer are off for good: {command}"
-                    )));
-                }
-                Ok(answer) => return Err(answer_error(answer)),
-                Err(_) if was_started && Instant::now() < until => sleep(POLL_INTERVAL).await,
-                Err(error) => return Err(error.into()),
+        let retry_until = was_started.then_some(deadline);
+        let text = match self.request_activation(&address, retry_until).await? {
+            Answer::Done { text } => text,
+            Answer::Denied(denial) if needs_forced_recovery(&denial) => {
+                let command = survey.forced_recovery_command();
+                return Err(Error::refused(format!(
+                    "{denial}; if the hosts that do not answer are off for good: {command}"
+                )));
             }
+            answer => return Err(answer_error(answer)),
         };
 
         let Some(state) = self.await_state(&address).await else {
@@ -128,26 +124,58 @@ impl ActivateStandby {
         Ok(Verdict::Good)
     }
 
+    /// Returns the addresses of `--standby`, or else those of the standby that the agents report.
+    fn standby_address(&self, survey: &HostSurvey) -> Result<String, Error> {
+        if let Some(address) = &self.standby {
+            return Ok(address.clone());
+        }
+        if let Some((_, standby)) = survey.standby() {
+            return Ok(standby.spec.addresses.join(","));
+        }
+
+        Err(match survey.diagnosis() {
+            Some(diagnosis) => Error::refused(diagnosis),
+            None => Error::option("--standby", "give the address of the process to activate"),
+        })
+    }
+
     /// Starts the standby if it was stopped with its cluster. Returns whether it did.
     async fn start_if_stopped(&self, survey: &HostSurvey, address: &str) -> Result<bool, Error> {
-        let is_named = |own: &String| address.split(',').any(|named| named == own);
-        for (host, instance) in survey.coordinators() {
-            if instance.process == ProcessState::Stopped
-                && instance.spec.addresses.iter().any(is_named)
-            {
-                // Only `start` ends this wait, because it warns of the risk.
-                if survey.awaits_generation_check(host)
-                    && let Some(diagnosis) = survey.diagnosis()
-                {
-                    return Err(Error::refused(diagnosis));
-                }
+        let stopped = survey.coordinators().find(|(_, instance)| {
+            instance.process == ProcessState::Stopped && listens_at(instance, address)
+        });
+        let Some((host, standby)) = stopped else { return Ok(false) };
 
-                let start = AgentRequest::SetRunning { dbid: instance.dbid, up: true };
-                instruct_host(&self.client, host, &start).await?;
-                return Ok(true);
+        // This host cannot rule out that another one has taken over. Only `outrigger start` may
+        // override that, because it warns of the risk.
+        if survey.awaits_generation_check(host)
+            && let Some(diagnosis) = survey.diagnosis()
+        {
+            return Err(Error::refused(diagnosis));
+        }
+
+        let start = AgentRequest::SetRunning { dbid: standby.dbid, up: true };
+        instruct_host(&self.client, host, &start).await?;
+        Ok(true)
+    }
+
+    /// Asks the standby to take over. One that has only just been started does not listen yet, so
+    /// the request is repeated until `retry_until`.
+    async fn request_activation(
+        &self,
+        address: &str,
+        retry_until: Option<Instant>,
+    ) -> Result<Answer, Error> {
+        let client = &self.client;
+        let max_wait = client.timeouts.stall();
+        loop {
+            match ask_coordinator(&client.cluster, address, &Request::Activate, max_wait).await {
+                Err(_) if retry_until.is_some_and(|deadline| Instant::now() < deadline) => {
+                    sleep(POLL_INTERVAL).await;
+                }
+                answer => return Ok(answer?),
             }
         }
-        Ok(false)
     }
 
     /// Waits until the process serves as the coordinator.
@@ -163,4 +191,14 @@ impl ActivateStandby {
             }
         }
     }
+}
+
+/// Returns whether an instance has one of these addresses, which are separated by commas.
+fn listens_at(instance: &InstanceInventory, addresses: &str) -> bool {
+    addresses.split(',').any(|address| instance.spec.addresses.iter().any(|own| own == address))
+}
+
+/// Returns whether the standby is out of sync, or lacks a majority of the votes.
+const fn needs_forced_recovery(denial: &Denial) -> bool {
+    matches!(denial.reason, DenialReason::DataLoss | DenialReason::NoMajority)
 }

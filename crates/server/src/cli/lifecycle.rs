@@ -13,6 +13,7 @@ use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, DesiredState, Host, InstanceStatus, ProcessState,
 };
 use outrigger_node::ErrorKind;
+use outrigger_wal::InstanceId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm};
@@ -83,32 +84,48 @@ impl Start {
             readdress(&mut self.client, self.confirm, hosts, machines).await?;
         }
 
-        let client = &self.client;
-        let hosts = self.client.address.agents();
-        if let Some(host) = self.host {
-            let task = client.check(Task::StartHost(host.clone())).await?;
-            let plan = format!("recover the instances of {host}, and restore their roles");
-            self.confirm.dry_run.stop(client, [plan]).await?;
-            check_same_cluster(client, &client.state().await?, &hosts).await?;
-            let report = Follow::default().run(client, task).await?;
-            return report.print(client, &format!("host {host} is back in service"));
+        match &self.host {
+            Some(host) => self.start_host(host).await,
+            None => self.start_cluster().await,
         }
+    }
 
+    async fn start_host(&self, host: &str) -> Result<Verdict, Error> {
+        let client = &self.client;
+        let task = client.check(Task::StartHost(host.to_owned())).await?;
+        let plan = format!("recover the instances of {host}, and restore their roles");
+        self.confirm.dry_run.stop(client, [plan]).await?;
+        check_same_cluster(client, &client.state().await?, &client.address.agents()).await?;
+
+        let report = Follow::default().run(client, task).await?;
+        report.print(client, &format!("host {host} is back in service"))
+    }
+
+    /// Has the agents start the coordinator, unless one answers already.
+    async fn ensure_coordinator(&self, hosts: &[Host]) -> Result<(), Error> {
+        let client = &self.client;
         let plan = ["start the cluster".to_owned()];
-        match client.state().await {
+        let unreachable = match client.state().await {
             Ok(state) => {
                 self.confirm.dry_run.stop(client, plan).await?;
-                check_same_cluster(client, &state, &hosts).await?;
+                return check_same_cluster(client, &state, hosts).await;
             }
-            Err(error) => {
-                let safe_hosts = hosts_to_start(client, &hosts).await?;
-                self.confirm.dry_run.stop(client, plan).await?;
-                if hosts.is_empty() {
-                    return Err(no_coordinator_error(&error));
-                }
-                start_coordinators(client, &safe_hosts).await?;
-            }
+            Err(error) => error,
+        };
+
+        // ORDER: a dry run shows the warnings and refusals of this check too.
+        let safe_hosts = hosts_to_start(client, hosts).await?;
+        self.confirm.dry_run.stop(client, plan).await?;
+        if hosts.is_empty() {
+            return Err(no_coordinator_error(&unreachable));
         }
+        start_coordinators(client, &safe_hosts).await
+    }
+
+    async fn start_cluster(&self) -> Result<Verdict, Error> {
+        let client = &self.client;
+        let hosts = client.address.agents();
+        self.ensure_coordinator(&hosts).await?;
 
         let operation = submit_start(client, &hosts).await?;
         let mut report = Follow::default().follow(client, operation).await?;
@@ -133,7 +150,7 @@ async fn hosts_to_start(client: &AdminClient, named: &[Host]) -> Result<Vec<Host
     }
 
     let mut hosts = named.to_vec();
-    for (replaced, _) in survey.hosts.iter().filter(|(host, _)| survey.must_keep_waiting(host)) {
+    for replaced in survey.all_hosts().filter(|host| survey.must_keep_waiting(host)) {
         hosts.retain(|host| host.agent_addresses != replaced.agent_addresses);
         if hosts.is_empty() {
             return Err(Error::refused(format!(
@@ -169,19 +186,7 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
     ));
 
     for host in hosts {
-        let started = async {
-            let found = coordinators_on(client, host).await?;
-            for dbid in found
-                .iter()
-                .filter(|instance| !runs(&instance.process))
-                .map(|instance| instance.dbid)
-            {
-                instruct_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
-            }
-            Ok::<_, Error>(found.len())
-        };
-
-        match started.await {
+        match start_coordinators_on(client, host).await {
             Ok(0) => {}
             Ok(_) => result = Ok(()),
             Err(error) => {
@@ -192,6 +197,16 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
     }
 
     result
+}
+
+/// Starts the coordinators and standbys of a host that do not run. Returns how many the host has.
+async fn start_coordinators_on(client: &AdminClient, host: &Host) -> Result<usize, Error> {
+    let found = coordinators_on(client, host).await?;
+    for instance in found.iter().filter(|instance| !runs(&instance.process)) {
+        let start = AgentRequest::SetRunning { dbid: instance.dbid, up: true };
+        instruct_host(client, host, &start).await?;
+    }
+    Ok(found.len())
 }
 
 /// Submits the start as soon as a coordinator answers. If none does, the agents tell why.
@@ -205,6 +220,7 @@ async fn submit_start(client: &AdminClient, hosts: &[Host]) -> Result<Option<Ope
             answered => return answered,
         };
 
+        // A coordinator that keeps exiting is not worth the whole time limit.
         if begun.elapsed() >= limit.min(EXITED_PROCESS_TIMEOUT) {
             let survey = HostSurvey::ask(&client.cluster, hosts.to_vec()).await;
             if survey.has_coordinator_exited() || begun.elapsed() >= limit {
@@ -233,7 +249,7 @@ impl Stop {
         let Some(host) = self.host else {
             plan.line("plan: stop the primaries, then the mirrors, standby and coordinator");
             self.confirm.plan(&plan, client, "Stop?").await?;
-            return stop(client).await;
+            return stop_cluster(client).await;
         };
 
         let task = client.check(Task::StopHost(host.clone())).await?;
@@ -251,10 +267,10 @@ impl Stop {
     }
 }
 
-async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
+async fn stop_cluster(client: &AdminClient) -> Result<Verdict, Error> {
     let before = client.state().await?;
-    // The report only adds a warning, so its absence must not prevent the stop.
-    let report = super::backup::settings::report(client).await.unwrap_or_default();
+    // The archive's report only adds a warning, so its absence must not prevent the stop.
+    let archive = super::backup::settings::report(client).await.unwrap_or_default();
     let id = submit(client, Task::Stop).await?;
 
     // The coordinator exits with the outcome, which the command may therefore never hear.
@@ -263,7 +279,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
         is_confirmed = &mut exit => if !is_confirmed {
             let text = "the stop is recorded, but neither the coordinator nor its agent answers, \
                         so instances may still run; the next coordinator completes the stop";
-            return Err(Error::Partial(text.to_owned()));
+            return Err(Error::partial(text));
         },
         report = Follow::default().follow(client, id) => {
             let report = report?;
@@ -272,10 +288,11 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
             }
             let text = "the coordinator or its standby still runs; repeat `outrigger stop`";
             let exit = timeout(client.timeouts.stall(), exit).await;
-            exit.map_err(|_| Error::Partial(text.to_owned()))?;
+            exit.map_err(|_| Error::partial(text))?;
         }
     }
 
+    // With the coordinator gone, only the agents can tell what has really stopped.
     let hosts = before.hosts.iter().map(|member| member.host.clone()).collect();
     let survey = HostSurvey::ask_within(&client.cluster, hosts, client.timeouts.response()).await;
 
@@ -285,7 +302,7 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
             "{name} may still run without an agent; start its agent, and end that with SIGTERM"
         ));
     }
-    for lack in survey.unarchived().into_iter().chain(verification_warning(&report)) {
+    for lack in survey.unarchived().into_iter().chain(verification_warning(&archive)) {
         warnings.push(format!("{lack}; see `state -e` after `outrigger start`"));
     }
     client.print_outcome("the cluster is stopped", &warnings)
@@ -296,19 +313,11 @@ async fn stop(client: &AdminClient) -> Result<Verdict, Error> {
 async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
     let acting =
         state.shards.iter().find(|shard| shard.shard == CATALOG).map(|shard| shard.primary);
-    let remains = |instance: &InstanceStatus| {
-        runs(&instance.process)
-            || (Some(instance.instance) == acting && instance.process != ProcessState::Stopped)
-    };
-    let rows =
-        state.instances.iter().map(|instance| &instance.row).filter(|row| row.shard == CATALOG);
-    let hosts =
-        state.hosts.iter().filter(|member| member.agent_connected).map(|member| &member.host);
 
     let mut is_confirmed = false;
-    for host in hosts.filter(|host| rows.clone().any(|row| row.host == host.name)) {
+    for host in reachable_catalog_hosts(state) {
         while let Ok(found) = coordinators_on(client, host).await {
-            if !found.iter().any(remains) {
+            if found.iter().all(|instance| has_exited(instance, acting)) {
                 is_confirmed |= found.iter().any(|instance| Some(instance.instance) == acting);
                 break;
             }
@@ -320,6 +329,25 @@ async fn coordinators_exit(client: &AdminClient, state: &ClusterState) -> bool {
         sleep(POLL_INTERVAL).await;
     }
     is_confirmed
+}
+
+/// Returns the hosts of the coordinator and the standby, as far as their agents are connected.
+fn reachable_catalog_hosts(state: &ClusterState) -> impl Iterator<Item = &Host> {
+    let connected = state.hosts.iter().filter(|member| member.agent_connected);
+    connected.map(|member| &member.host).filter(|host| {
+        let mut rows = state.instances.iter().map(|instance| &instance.row);
+        rows.any(|row| row.shard == CATALOG && row.host == host.name)
+    })
+}
+
+/// Only an orderly exit counts for the `acting` coordinator, because its agent restarts one that
+/// has crashed. For a standby it suffices that it does not run.
+fn has_exited(instance: &InstanceStatus, acting: Option<InstanceId>) -> bool {
+    if Some(instance.instance) == acting {
+        instance.process == ProcessState::Stopped
+    } else {
+        !runs(&instance.process)
+    }
 }
 
 /// Returns the segments and the standby that answered `before`, unless they are reported stopped.
@@ -336,18 +364,28 @@ fn instances_left(before: &ClusterState, survey: &HostSurvey) -> Vec<String> {
 impl Restart {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
-        let mut plan = Page::default();
         let state = client.state().await?;
         check_same_cluster(client, &state, &client.address.agents()).await?;
 
-        let name = self.shard.map(|shard| format!("content {shard}"));
-        let Some(name) = name.or(self.host.as_ref().map(|host| format!("host {host}"))) else {
-            plan.line("plan: stop everything cleanly and start it again");
-            self.confirm.plan(&plan, client, "Restart?").await?;
-            let report = self.follow.run(client, Task::Restart).await?;
-            return report.print(client, "the cluster is up");
-        };
+        match (self.shard, &self.host) {
+            (Some(shard), _) => self.restart_in_turn(&state, &format!("content {shard}")).await,
+            (None, Some(host)) => self.restart_in_turn(&state, &format!("host {host}")).await,
+            (None, None) => self.restart_cluster().await,
+        }
+    }
 
+    async fn restart_cluster(&self) -> Result<Verdict, Error> {
+        let client = &self.client;
+        let mut plan = Page::default();
+        plan.line("plan: stop everything cleanly and start it again");
+        self.confirm.plan(&plan, client, "Restart?").await?;
+        self.follow.run(client, Task::Restart).await?.print(client, "the cluster is up")
+    }
+
+    /// Restarts the instances of the shard or host that `name` describes, one at a time.
+    async fn restart_in_turn(&self, state: &ClusterState, name: &str) -> Result<Verdict, Error> {
+        let client = &self.client;
+        let mut plan = Page::default();
         let mut selected = Vec::new();
         for InstanceState { dbid, row, .. } in &state.instances {
             let is_named = self.shard == Some(row.shard.0) || self.host.as_ref() == Some(&row.host);

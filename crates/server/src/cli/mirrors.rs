@@ -1,13 +1,15 @@
-//! `outrigger add-mirrors` and `outrigger move-mirrors`.
+//! `outrigger mirrors add` and `outrigger mirrors move`.
 //!
-//! Both show their plan before they change anything. A new mirror is in sync before the old one is
-//! removed, and the file that undoes a move exists before the move begins.
+//! Both show their plan before they change anything. A mirror moves by being replaced: a new one is
+//! built from the primary, and the old one is removed only once that is in sync. The file that
+//! undoes a move exists before the move begins.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context, bail};
 use clap::Args;
 use outrigger_cluster::internals::admin::{
     ClusterSpec, ClusterState, PlannedRecovery, RecoverMode, Replacement, ReplicaPlan,
@@ -16,7 +18,7 @@ use outrigger_cluster::internals::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
     move_mirrors,
 };
-use outrigger_cluster::internals::{Dbid, Instance, MirroringPolicy};
+use outrigger_cluster::internals::{Dbid, Host, Instance, MirroringPolicy};
 use outrigger_node::internals::settings::SettingValue;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -24,6 +26,7 @@ use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };
+use super::input_file::{self, LineError};
 use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
 use super::operations::Follow;
 use super::page::{Cell, Label, Page, Row, UNTITLED};
@@ -76,22 +79,7 @@ impl AddMirrors {
         let state = client.state().await?;
         check_file_is_of_cluster(client, &state, self.client.address.file.as_deref()).await?;
 
-        let mut before = existing_layout(&state);
-        let mut mirroring = if self.spread { Mirroring::Spread } else { Mirroring::Group };
-        let mut hosts = Vec::new();
-        if let Some(path) = &self.client.address.file {
-            let (config, listed) = hosts_from_file(path)?;
-            let shape = config.layout_request();
-            if !self.spread && shape.mirroring != Mirroring::None {
-                mirroring = shape.mirroring;
-            }
-
-            before.hosts = shape.hosts;
-            before.ports.mirrors = shape.ports.mirrors;
-            before.directories = shape.directories;
-            hosts = new_hosts(&state, listed.into_iter().map(|(_, row)| row).collect());
-        }
-
+        let MirrorRequest { before, mirroring, hosts } = self.request(&state)?;
         let after = add_mirrors(&before, mirroring).map_err(|refusal| match refusal {
             PlacementError::HasMirrors { .. } => Error::refused(format!(
                 "{refusal}; to wait for mirrors that are being created, run \
@@ -108,17 +96,53 @@ impl AddMirrors {
         self.confirm.plan(&plan, client, "Add these mirrors?").await?;
         claim_agents(client, &state, &hosts).await?;
 
-        let policy = MirroringPolicy::from(mirroring).to_number();
-        let mut settings = BTreeMap::from([("mirroring".to_owned(), policy)]);
-        if let Mirroring::Block { hosts } = mirroring {
-            settings.insert("block_hosts".to_owned(), hosts as u64);
-        }
-
+        let settings = mirroring_settings(mirroring);
         let rows = rows.into_iter().collect();
         let added = ClusterSpec { hosts, rows, settings, ..ClusterSpec::default() };
         let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
         self.follow.run(client, task).await?.print(client, "every content has a mirror")
     }
+
+    /// Combines the cluster as it runs with its file, if one was named. The file may add hosts, and
+    /// chooses the ports and directories of the mirrors. `--spread` overrides its `mirroring`.
+    fn request(&self, state: &ClusterState) -> Result<MirrorRequest, Error> {
+        let mut before = existing_layout(state);
+        let mut mirroring = if self.spread { Mirroring::Spread } else { Mirroring::Group };
+        let Some(path) = &self.client.address.file else {
+            return Ok(MirrorRequest { before, mirroring, hosts: Vec::new() });
+        };
+
+        let (config, listed) = hosts_from_file(path)?;
+        let requested = config.layout_request();
+        if !self.spread && requested.mirroring != Mirroring::None {
+            mirroring = requested.mirroring;
+        }
+
+        before.hosts = requested.hosts;
+        before.ports.mirrors = requested.ports.mirrors;
+        before.directories = requested.directories;
+        let hosts = new_hosts(state, listed.into_iter().map(|(_, row)| row).collect());
+        Ok(MirrorRequest { before, mirroring, hosts })
+    }
+}
+
+/// The input for placing the new mirrors.
+struct MirrorRequest {
+    /// The layout without them.
+    before: Layout,
+    mirroring: Mirroring,
+    /// Hosts that are not in the catalog yet.
+    hosts: Vec<Host>,
+}
+
+/// Returns the settings with which the catalog records how its mirrors are placed.
+fn mirroring_settings(mirroring: Mirroring) -> BTreeMap<String, u64> {
+    let policy = MirroringPolicy::from(mirroring).to_number();
+    let mut settings = BTreeMap::from([("mirroring".to_owned(), policy)]);
+    if let Mirroring::Block { hosts } = mirroring {
+        settings.insert("block_hosts".to_owned(), hosts as u64);
+    }
+    settings
 }
 
 /// Returns rows for the mirrors that the new layout has and the cluster lacks.
@@ -133,6 +157,7 @@ fn mirror_rows(state: &ClusterState, after: &Layout) -> Result<Vec<(Dbid, Instan
 /// A line of the input file: the place for a mirror.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct MoveRequest {
+    /// The number of the line, from 1.
     number: usize,
     shard: ShardId,
     host: String,
@@ -140,39 +165,30 @@ struct MoveRequest {
     data_dir: String,
 }
 
-fn parse(text: &str) -> Result<Vec<MoveRequest>, (usize, String)> {
-    let mut lines: Vec<MoveRequest> = Vec::new();
-    for (number, line) in (1..).zip(text.lines()) {
-        let line = line.split('#').next().unwrap_or_default().trim();
-        if line.is_empty() {
-            continue;
-        }
+fn parse(text: &str) -> Result<Vec<MoveRequest>, LineError> {
+    let mut requests = Vec::new();
+    for (number, line) in input_file::lines(text) {
+        let request = parse_line(number, line, &requests)
+            .map_err(|cause| LineError::new(number, format!("{line:?}: {cause}")))?;
+        requests.push(request);
+    }
+    Ok(requests)
+}
 
-        let wrong = |cause: &str| (number, format!("{line:?}: {cause}"));
-        let parts: Vec<_> = line.split('|').map(str::trim).collect();
-        let [shard, host, port, data_dir] = parts[..] else {
-            return Err(wrong("give CONTENT|HOST|PORT|DATADIR"));
-        };
+fn parse_line(number: usize, line: &str, earlier: &[MoveRequest]) -> anyhow::Result<MoveRequest> {
+    let parts: Vec<_> = line.split('|').map(str::trim).collect();
+    let [shard, host, port, data_dir] = parts[..] else { bail!("give CONTENT|HOST|PORT|DATADIR") };
 
-        let shard = shard.parse().map_err(|_| wrong("the content is not a number"))?;
-        if shard < 0 {
-            return Err(wrong(
-                "the standby cannot be moved: use `standby remove` and `standby init`",
-            ));
-        }
-
-        let port = port.parse().map_err(|_| wrong("the port is not a number"))?;
-        if let Some(other) = lines.iter().find(|other| other.shard.0 == shard) {
-            let cause = format!("the content is already named in line {}", other.number);
-            return Err(wrong(&cause));
-        }
-
-        let host = host.to_owned();
-        let data_dir = data_dir.to_owned();
-        lines.push(MoveRequest { number, shard: ShardId(shard), host, port, data_dir });
+    let shard = ShardId(shard.parse().context("the content is not a number")?);
+    if shard.0 < 0 {
+        bail!("the standby cannot be moved: use `standby remove` and `standby init`");
     }
 
-    Ok(lines)
+    let port = port.parse().context("the port is not a number")?;
+    if let Some(other) = earlier.iter().find(|other| other.shard == shard) {
+        bail!("the content is already named in line {}", other.number);
+    }
+    Ok(MoveRequest { number, shard, host: host.to_owned(), port, data_dir: data_dir.to_owned() })
 }
 
 /// The move of a mirror to another place.
@@ -191,53 +207,19 @@ struct PlannedMove {
 impl MoveMirrors {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
-        let path = &self.input;
-        let wrong = |line, cause| Error::config(path, line, cause);
-        let text = std::fs::read_to_string(path)
-            .map_err(|cause| Error::file("cannot be read", path, cause))?;
-        let lines = parse(&text).map_err(|(line, cause)| wrong(line, cause))?;
-
+        let requests = input_file::read(&self.input, parse)?;
         let state = client.state().await?;
         let layout = existing_layout(&state);
 
-        let mut planned = Vec::new();
-        for line in &lines {
-            match resolve_move(&state, &layout, line).map_err(|cause| wrong(line.number, cause))? {
-                Some(planned_move) => planned.push(planned_move),
-                None => print_error(format_args!(
-                    "warning: {}: line {}: the mirror of content {} is already there",
-                    path.display(),
-                    line.number,
-                    line.shard
-                )),
-            }
-        }
-
+        let planned = self.resolve_moves(&state, &layout, &requests)?;
         if planned.is_empty() {
             client.print_done("no mirror has to move")?;
             return Ok(Verdict::Good);
         }
+        check_placement(&layout, &planned)?;
 
-        let fresh = planned.iter().filter(|mirror| mirror.replacement.is_none());
-        let moves: Vec<_> =
-            fresh.map(|mirror| MirrorMove { dbid: mirror.old, to: mirror.to.clone() }).collect();
-        move_mirrors(&layout, &moves).map_err(Error::refused)?;
-
-        let mut rows = Vec::new();
         let mut changes = ReplicaPlan::default();
-        for mirror in &planned {
-            let row = new_row(mirror.shard, mirror.preferred, &mirror.to, &layout)?;
-            let new = mirror.replacement.unwrap_or(row.instance);
-            changes.replaced.push(Replacement { old: mirror.old_instance, new });
-            match mirror.replacement {
-                Some(_) => changes
-                    .recovered
-                    .push(PlannedRecovery { instance: new, mode: RecoverMode::Auto }),
-                None => rows.push(row),
-            }
-        }
-
-        let rows = with_dbids(&state, rows);
+        let rows = with_dbids(&state, add_replacements(&mut changes, &layout, &planned)?);
         check_data_dirs(client, &state, &[], &rows).await?;
 
         let mut plan = Page::default();
@@ -246,13 +228,69 @@ impl MoveMirrors {
         warn_of_lost_commits(&mut plan, &state, planned.iter().map(|mirror| mirror.old));
         self.confirm.plan(&plan, client, "Move these mirrors?").await?;
 
-        let undo_file = write_undo_file(path, &planned)?;
+        let undo_file = write_undo_file(&self.input, &planned)?;
         changes.added.rows = rows.into_iter().collect();
         let mut report = self.follow.run(client, changes.into()).await?;
         let undo = format!("to undo this, run: outrigger move-mirrors -i {}", undo_file.display());
         report.page.remark("notes", undo);
         report.print(client, "the mirrors have moved")
     }
+
+    /// Returns the moves that the file asks for, and warns of mirrors that are in place already.
+    fn resolve_moves(
+        &self,
+        state: &ClusterState,
+        layout: &Layout,
+        requests: &[MoveRequest],
+    ) -> Result<Vec<PlannedMove>, Error> {
+        let mut planned = Vec::new();
+        for request in requests {
+            match resolve_move(state, layout, request) {
+                Ok(Some(planned_move)) => planned.push(planned_move),
+                Ok(None) => print_error(format_args!(
+                    "warning: {}: line {}: the mirror of content {} is already there",
+                    self.input.display(),
+                    request.number,
+                    request.shard
+                )),
+                Err(cause) => return Err(Error::config(&self.input, request.number, cause)),
+            }
+        }
+        Ok(planned)
+    }
+}
+
+/// Checks the places of the mirrors that do not exist yet against the rules of placement.
+fn check_placement(layout: &Layout, planned: &[PlannedMove]) -> Result<(), Error> {
+    let moves: Vec<_> = planned
+        .iter()
+        .filter(|mirror| mirror.replacement.is_none())
+        .map(|mirror| MirrorMove { dbid: mirror.old, to: mirror.to.clone() })
+        .collect();
+    move_mirrors(layout, &moves).map_err(Error::refused)?;
+    Ok(())
+}
+
+/// Adds a replacement to `changes` for each move, and returns the rows that are new.
+fn add_replacements(
+    changes: &mut ReplicaPlan,
+    layout: &Layout,
+    planned: &[PlannedMove],
+) -> Result<Vec<Instance>, Error> {
+    let mut rows = Vec::new();
+    for mirror in planned {
+        let row = new_row(mirror.shard, mirror.preferred, &mirror.to, layout)?;
+        let new = mirror.replacement.unwrap_or(row.instance);
+        changes.replaced.push(Replacement { old: mirror.old_instance, new });
+
+        if mirror.replacement.is_some() {
+            // An interrupted move continues with what it has copied.
+            changes.recovered.push(PlannedRecovery { instance: new, mode: RecoverMode::Auto });
+        } else {
+            rows.push(row);
+        }
+    }
+    Ok(rows)
 }
 
 /// Returns the move that a line asks for, or `None` if the mirror is already there.
@@ -260,17 +298,16 @@ fn resolve_move(
     state: &ClusterState,
     layout: &Layout,
     line: &MoveRequest,
-) -> Result<Option<PlannedMove>, String> {
+) -> anyhow::Result<Option<PlannedMove>> {
     let pairs = data_pairs(state);
     let Some(pair) = pairs.iter().find(|pair| pair.shard == line.shard) else {
-        return Err(format!("there is no content {}", line.shard));
+        bail!("there is no content {}", line.shard);
     };
     let Some(host) = layout.host(&line.host) else {
-        return Err(format!("there is no host {:?}", line.host));
+        bail!("there is no host {:?}", line.host);
     };
 
-    let mut mirrors: Vec<_> =
-        pair.mirrors().filter(|replica| !replica.is_being_removed()).collect();
+    let mut mirrors: Vec<_> = pair.remaining_mirrors().collect();
     mirrors.sort_by_key(|replica| replica.dbid());
 
     let to = InstanceLocation {
@@ -280,16 +317,13 @@ fn resolve_move(
         data_dir: line.data_dir.clone(),
     };
 
-    let is_there = |place: InstanceLocation| {
-        (&place.host, place.port, &place.data_dir) == (&to.host, to.port, &to.data_dir)
-    };
-    let there = mirrors.iter().find(|replica| is_there(place_of(replica)));
-    let old = mirrors.iter().find(|replica| !is_there(place_of(replica)));
+    let there = mirrors.iter().find(|replica| is_same_place(&place_of(replica), &to));
+    let old = mirrors.iter().find(|replica| !is_same_place(&place_of(replica), &to));
 
     let Some((old, dbid)) = old.and_then(|replica| Some((replica, replica.dbid()?))) else {
         return match there {
             Some(_) => Ok(None),
-            None => Err(format!("content {} has no mirror", line.shard)),
+            None => bail!("content {} has no mirror", line.shard),
         };
     };
 
@@ -302,6 +336,11 @@ fn resolve_move(
         to,
         replacement: there.map(|replica| replica.id()),
     }))
+}
+
+/// Ignores the address, because the file does not choose it.
+fn is_same_place(one: &InstanceLocation, other: &InstanceLocation) -> bool {
+    one.host == other.host && one.port == other.port && one.data_dir == other.data_dir
 }
 
 /// Returns the address that follows the primary's, cyclically, so that primary and mirror use
@@ -330,11 +369,11 @@ fn move_row(mirror: &PlannedMove) -> Row {
 
 /// Returns the lines of the file that undoes these moves.
 fn undo_lines(planned: &[PlannedMove]) -> String {
-    let line = |mirror: &PlannedMove| {
-        let from = &mirror.from;
-        format!("{}|{}|{}|{}\n", mirror.shard, from.host, from.port, from.data_dir)
-    };
-    planned.iter().map(line).collect()
+    let mut text = String::new();
+    for PlannedMove { shard, from, .. } in planned {
+        text.push_str(&format!("{shard}|{}|{}|{}\n", from.host, from.port, from.data_dir));
+    }
+    text
 }
 
 fn write_undo_file(path: &Path, planned: &[PlannedMove]) -> Result<PathBuf, Error> {
@@ -424,7 +463,7 @@ mod tests {
         );
 
         let here = move_request(0, "sdw2", 8000, "/data/sdw2/mirror/gpseg0");
-        assert_eq!(resolve_move(&state, &layout, &here), Ok(None), "it is already there");
+        assert_eq!(resolve_move(&state, &layout, &here).unwrap(), None, "it is already there");
         assert!(resolve_move(&state, &layout, &move_request(7, "sdw3", 8000, "/d")).is_err());
         assert!(resolve_move(&state, &layout, &move_request(0, "sdw9", 8000, "/d")).is_err());
     }
@@ -466,9 +505,9 @@ mod tests {
     #[test]
     fn a_parse_error_names_the_line() {
         for wrong in ["0|sdw1|8000", "x|sdw1|8000|/d", "0|sdw1|x|/d", "-1|sdw1|8000|/d"] {
-            assert_eq!(parse(&format!("# file\n{wrong}")).unwrap_err().0, 2, "{wrong}");
+            assert_eq!(parse(&format!("# file\n{wrong}")).unwrap_err().line, 2, "{wrong}");
         }
         let twice = parse("0|a|1|/d\n0|b|1|/d\n").unwrap_err();
-        assert!(twice.0 == 2 && twice.1.contains("line 1"), "{twice:?}");
+        assert!(twice.line == 2 && twice.cause.contains("line 1"), "{twice:?}");
     }
 }

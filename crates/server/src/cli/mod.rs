@@ -1,4 +1,9 @@
-//! The command line: all commands and their options.
+//! The command line: the list of commands, and the dispatch to their modules.
+//!
+//! Each command is a struct with its options and a `run` method. Its doc comments are its help
+//! text, and `docs/operating/commands.md` is generated from them. Most commands that change a
+//! cluster take the same steps: they read its state ([`admin_client`]), show a plan ([`page`]), ask
+//! for confirmation, submit a task to the coordinator, and follow it ([`operations`]).
 //!
 //! Ctrl-C ends a command that only reads at once (130 in a shell). Commands that own processes or
 //! files shut down cleanly, and those that write say what is left unfinished.
@@ -16,8 +21,11 @@ mod expand;
 mod forced_recovery;
 mod forced_recovery_plan;
 mod group;
+mod group_status;
 mod hosts;
 mod init;
+mod init_plan;
+mod input_file;
 mod kv;
 mod layout;
 mod lifecycle;

@@ -12,7 +12,7 @@ use outrigger_cluster::internals::{
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{ask_host, hosts_from_file, unexpected_answer};
 use super::page::Page;
-use crate::launcher::host_survey::HostSurvey;
+use crate::launcher::host_survey::{HostSurvey, SurveyedHost};
 use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
@@ -59,19 +59,16 @@ impl Wipe {
     }
 }
 
+/// Lists what is deleted and what stays.
+///
+/// # Errors
+/// An agent does not answer, the hosts are another cluster's, or an instance still runs.
 fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error> {
-    let mut plan = Page::default();
-    let catalog = &survey.backup.rows;
-    let answered =
-        || survey.hosts.iter().filter(|(_, answer)| answer.is_some()).map(|(host, _)| host);
-
-    // An agent may know its host under another name than the file does.
-    let is_same = |host: &Host, other: &Host| host.agent_addresses == other.agent_addresses;
-    if let Some(host) =
-        listed.iter().find(|host| !answered().any(|answering| is_same(answering, host)))
-    {
+    if let Some(host) = listed.iter().find(|host| !has_answered(survey, host)) {
         return Err(Error::refused(format!("the agent of {} is silent; try again", host.name)));
     }
+
+    let catalog = &survey.backup.rows;
     if !catalog.name.is_empty() && catalog.name != name {
         return Err(Error::refused(format!(
             "these hosts belong to {}, not to {name}",
@@ -79,17 +76,25 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
         )));
     }
 
+    let mut plan = Page::default();
     plan.line("plan: delete the cluster with all its rows, for good");
-    for (row @ Host { name: host, .. }, instances) in &survey.hosts {
-        let is_listed = listed.iter().any(|listed| is_same(listed, row));
+    for SurveyedHost { host, instances } in &survey.hosts {
+        let is_listed = listed.iter().any(|listed| is_same_host(listed, host));
         let action = if is_listed { "delete" } else { "not in the file: keep" };
-        for instance in
-            instances.iter().flatten().filter(|instance| instance.process != ProcessState::Removed)
-        {
-            if !matches!(instance.process, ProcessState::Stopped | ProcessState::Exited { .. }) {
-                return Err(Error::refused(format!("{name} runs on {host}; `outrigger stop` it")));
+        let host = &host.name;
+
+        for instance in instances.iter().flatten() {
+            match instance.process {
+                ProcessState::Removed => {}
+                ProcessState::Stopped | ProcessState::Exited { .. } => {
+                    plan.line(format!("{action} {host}:{}", instance.spec.data_dir));
+                }
+                _ => {
+                    return Err(Error::refused(format!(
+                        "{name} runs on {host}; `outrigger stop` it"
+                    )));
+                }
             }
-            plan.line(format!("{action} {host}:{}", instance.spec.data_dir));
         }
     }
 
@@ -103,4 +108,13 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
         plan.line(format!("warning: {lack}"));
     }
     Ok(plan)
+}
+
+fn has_answered(survey: &HostSurvey, host: &Host) -> bool {
+    survey.hosts.iter().any(|asked| asked.has_answered() && is_same_host(&asked.host, host))
+}
+
+/// Compares addresses, because an agent may know its host under another name than the file does.
+fn is_same_host(host: &Host, other: &Host) -> bool {
+    host.agent_addresses == other.agent_addresses
 }

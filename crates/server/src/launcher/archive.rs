@@ -1,4 +1,5 @@
-//! The checks of an archive: it is free, and then restorable.
+//! What the commands check about an archive: before a cluster is created, that no other cluster
+//! owns it, and after a creation or an expansion, that it can restore the result.
 
 use std::time::Duration;
 

@@ -1,5 +1,12 @@
-//! The creation of a cluster: its agents are claimed, then its voters, its coordinator and its
-//! instances are created.
+//! The creation of a cluster.
+//!
+//! 1. The agents are asked whether they remember an interrupted creation, and check the data
+//!    directories. Nothing has changed so far.
+//! 2. Each agent is claimed for the cluster, and those that vote get the first configuration of the
+//!    catalog.
+//! 3. The command has an agent start the coordinator.
+//! 4. The coordinator gets the layout, and starts all other instances itself.
+//! 5. The command waits until they are in sync, and until their heartbeats arrive.
 //!
 //! An existing cluster is never changed. An interrupted creation continues when the command is
 //! repeated with the same file: all identities are derived from the cluster's own, which the agents
@@ -9,16 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_cluster::internals::admin::{
-    Answer, ClusterSpec, ClusterState, InstanceState, Request, Task,
-};
+use outrigger_cluster::internals::admin::{Answer, ClusterSpec, Request};
 use outrigger_cluster::internals::placement::{
     CATALOG, HostSpec, Layout, PlacedInstance, Role, plan,
 };
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, ClusterConfig, ClusterRunState,
     DesiredState, FollowSettings, Host, Instance, InstanceSpec, NewDataDir, ProcessState,
-    ask_agent, ask_coordinator, first_voters, read_config, read_voters,
+    StoredCatalogBackup, ask_agent, ask_coordinator, first_voters, read_config, read_voters,
 };
 use outrigger_net::internals::rpc::{Encoding, RpcClient};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -29,16 +34,17 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::archive;
-use super::host_survey::EXITED_PROCESS_TIMEOUT;
+use super::heartbeat_check::wait_for_heartbeats;
+use super::sync_wait::wait_in_sync;
 use crate::Error;
 use crate::output::print_line;
 use crate::wait_progress::WaitProgress;
 
 /// The time limit of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a starting coordinator is asked again.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const REPEAT: &str = "remove the cause, then run `outrigger init` again";
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const REPEAT: &str = "remove the cause, then run `outrigger init` again";
 
 /// Reads a cluster file, and places the instances.
 ///
@@ -82,77 +88,6 @@ pub(crate) async fn create_cluster(
     creation.start(BTreeMap::new(), None).await
 }
 
-/// Waits until every replica is in sync, and every primary serves.
-///
-/// # Errors
-/// The replicas that are missing after the time limit.
-async fn wait_in_sync(
-    creation: &ClusterCreation<'_>,
-    address: &str,
-) -> Result<ClusterState, Error> {
-    let ClusterCreation { ref client, show_progress, timeout, .. } = *creation;
-    let ask = async |request| ask_coordinator(client, address, &request, REQUEST_TIMEOUT).await;
-    let progress = WaitProgress::new("waiting for the instances", show_progress);
-    let mut first_exit = None;
-    let until = Instant::now() + timeout;
-
-    loop {
-        let mut missing = "the coordinator does not answer".to_owned();
-        if let Ok(Answer::State(state)) = ask(Request::State).await {
-            // A primary is in sync by definition, even if its process has never started.
-            let waiting = |replica: &&outrigger_cluster::internals::admin::ReplicaState| {
-                !replica.in_sync || !replica.is_reachable
-            };
-            let late: Vec<_> = state
-                .shards
-                .iter()
-                .flat_map(|shard| shard.replicas.iter().filter(waiting).map(|_| &shard.note))
-                .cloned()
-                .collect();
-            let unhealthy = state.unhealthy_shards();
-            if late.is_empty() && unhealthy.is_empty() && !state.shards.is_empty() {
-                return Ok(state);
-            }
-
-            missing = late.join("; ");
-            if late.is_empty() {
-                let shards = state.shards.iter().filter(|shard| unhealthy.contains(&shard.shard));
-                missing = shards.map(|shard| shard.note.as_str()).collect::<Vec<_>>().join("; ");
-            }
-            let total = state.instances.len();
-            progress.set(total.saturating_sub(late.len()), total, "instances are in sync");
-
-            let ended: Vec<_> = state.instances.iter().filter_map(exit_reason).collect();
-            if !ended.is_empty() {
-                missing = ended.join("; ");
-                let has_shut_down = matches!(state.run_state, ClusterRunState::ShutDown { .. });
-                if first_exit.is_none() && (state.run_state.is_running() || has_shut_down) {
-                    // The cause may be gone, and the agent's next attempt a minute away.
-                    drop(ask(Request::Submit(Task::Start)).await);
-                }
-
-                if first_exit.get_or_insert_with(Instant::now).elapsed() >= EXITED_PROCESS_TIMEOUT {
-                    return Err(Error::Partial(format!("{missing}; {REPEAT}")));
-                }
-            }
-        }
-
-        if Instant::now() >= until {
-            return Err(Error::Partial(format!(
-                "not in sync within {} s: {missing}; see `outrigger state -e`",
-                timeout.as_secs()
-            )));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns why the process of an instance has exited, if it has.
-fn exit_reason(instance: &InstanceState) -> Option<String> {
-    let Some(ProcessState::Exited { text, .. }) = &instance.process else { return None };
-    Some(format!("{} is down: {text}", instance.label()))
-}
-
 /// Returns the cluster whose interrupted creation the agents remember, or a new one.
 ///
 /// # Errors
@@ -173,13 +108,7 @@ async fn existing_or_new_cluster(
             {
                 let cluster = generation_state.generation();
                 found.insert(cluster);
-                let backup =
-                    catalog_backup.map(|stored| stored.decode()).transpose().map_err(|error| {
-                        Error::refused(format!(
-                            "the backup of cluster {cluster} cannot be read: {error}"
-                        ))
-                    })?;
-                if backup.is_some_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
+                if has_been_created(cluster, catalog_backup)? {
                     in_use = Some((host, cluster));
                 }
             }
@@ -187,8 +116,8 @@ async fn existing_or_new_cluster(
         }
     }
 
-    // That cluster exists already. Going on would start a second coordinator with the identity of
-    // its own.
+    // This is no interrupted creation. Going on would start a second coordinator with the identity
+    // of the existing one.
     if let (Some((used, cluster)), Some(new)) = (in_use, unclaimed) {
         return Err(Error::refused(format!(
             "the agent at {} belongs to cluster {cluster}, but the one at {} does not; nothing \
@@ -210,12 +139,26 @@ async fn existing_or_new_cluster(
     }
 }
 
+/// Returns whether an agent's backup of the catalog shows that the creation has finished.
+fn has_been_created(
+    cluster: ClusterId,
+    stored: Option<StoredCatalogBackup>,
+) -> Result<bool, Error> {
+    let Some(stored) = stored else { return Ok(false) };
+    let backup = stored.decode().map_err(|error| {
+        Error::refused(format!("the backup of cluster {cluster} cannot be read: {error}"))
+    })?;
+    Ok(backup.rows.run_state != ClusterRunState::Creating)
+}
+
+/// A cluster whose agents are claimed. A restore puts its data in place before [`Self::start`].
 pub(super) struct ClusterCreation<'a> {
     config: &'a ClusterConfig,
     layout: &'a Layout,
     pub(super) cluster: ClusterId,
     pub(super) client: RpcClient,
     pub(super) show_progress: bool,
+    /// The time limit of each step.
     pub(super) timeout: Duration,
 }
 
@@ -261,27 +204,37 @@ impl<'a> ClusterCreation<'a> {
         self.submit_plan(&address, settings).await?;
 
         let state = wait_in_sync(self, &address).await?;
-        let wanted = ArchiveSettings {
-            location: self.config.archive(),
-            options: self.config.archive_options(),
-            follow,
-            was_shortened: false,
-        };
+        self.configure_archive(&address, follow).await?;
+        wait_for_heartbeats(&self.client, &address, self.timeout).await?;
 
-        // A repeated command must not undo what an administrator has changed since.
-        if wanted != ArchiveSettings::default()
-            && archive::report(&self.client, &address, self.timeout).await?.is_none()
-        {
-            self.execute(&address, &wanted.replacing(None)).await?;
-        }
-
-        super::heartbeat_check::wait_for_heartbeats(&self.client, &address, self.timeout).await?;
         self.report(&format!(
             "{} instances of {} contents are up and in sync",
             state.instances.len(),
             state.shards.iter().filter(|shard| shard.shard != CATALOG).count()
         ))?;
         Ok(address)
+    }
+
+    async fn configure_archive(
+        &self,
+        address: &str,
+        follow: Option<FollowSettings>,
+    ) -> Result<(), Error> {
+        let wanted = ArchiveSettings {
+            location: self.config.archive(),
+            options: self.config.archive_options(),
+            follow,
+            was_shortened: false,
+        };
+        if wanted == ArchiveSettings::default() {
+            return Ok(());
+        }
+
+        // A repeated command must not undo what an administrator has changed since.
+        if archive::report(&self.client, address, self.timeout).await?.is_some() {
+            return Ok(());
+        }
+        self.execute(address, &wanted.replacing(None)).await
     }
 
     /// Derives an identity from the cluster's, so that a repeated creation gets the same one.
@@ -305,20 +258,10 @@ impl<'a> ClusterCreation<'a> {
 
     /// Returns the first configuration of the catalog. Only the coordinator is in sync.
     fn initial_catalog_config(&self) -> Result<ShardConfig, Error> {
-        let coordinator = self.coordinator_instance(Role::Primary)?;
-        let replica = |placed: &PlacedInstance| ReplicaInfo {
-            instance: self.instance(placed),
-            addresses: self.layout.addresses(&placed.location),
-            is_member: false,
-            durable: DurableMark::NONE,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            command_version: 0,
-        };
-
-        let mut replicas = vec![ReplicaInfo { is_member: true, ..replica(coordinator) }];
+        let coordinator = self.coordinator()?;
+        let mut replicas = vec![ReplicaInfo { is_member: true, ..self.replica_info(coordinator) }];
         if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {
-            replicas.push(replica(standby));
+            replicas.push(self.replica_info(standby));
         }
 
         Ok(ShardConfig {
@@ -333,10 +276,23 @@ impl<'a> ClusterCreation<'a> {
         })
     }
 
-    fn coordinator_instance(&self, role: Role) -> Result<&PlacedInstance, Error> {
+    /// Describes a replica that is empty, and not in sync yet.
+    fn replica_info(&self, placed: &PlacedInstance) -> ReplicaInfo {
+        ReplicaInfo {
+            instance: self.instance(placed),
+            addresses: self.layout.addresses(&placed.location),
+            is_member: false,
+            durable: DurableMark::NONE,
+            excluded: false,
+            kind: ReplicaKind::Full,
+            command_version: 0,
+        }
+    }
+
+    fn coordinator(&self) -> Result<&PlacedInstance, Error> {
         self.layout
-            .replica(CATALOG, role)
-            .ok_or_else(|| Error::Partial("the plan has no coordinator".to_owned()))
+            .replica(CATALOG, Role::Primary)
+            .ok_or_else(|| Error::partial("the plan has no coordinator"))
     }
 
     /// Has each agent check the directories of its instances, before anything is changed.
@@ -364,6 +320,7 @@ impl<'a> ClusterCreation<'a> {
         Ok(())
     }
 
+    /// Binds each agent to this cluster, and gives the first voters their votes.
     async fn claim_agents(&self) -> Result<(), Error> {
         let voters = VoterList::new(self.voters());
         let first = RegisterValue { config: self.initial_catalog_config()?, voters };
@@ -379,12 +336,15 @@ impl<'a> ClusterCreation<'a> {
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&agent, &ask, REQUEST_TIMEOUT).await?)?;
 
+            if has_voted {
+                continue;
+            }
             let listed = first.voters.iter().find(|(_, addresses)| *addresses == host.agent);
-            let Some((voter_id, _)) = listed.filter(|_| !has_voted) else { continue };
+            let Some((voter_id, _)) = listed else { continue };
 
             let body = Acceptor::create(self.cluster, voter_id, first.clone())
                 .and_then(|voter| voter.encode())
-                .map_err(|error| Error::Partial(error.to_string()))?;
+                .map_err(Error::partial)?;
             let voter = AgentRequest::CreateVoter { body };
             expect_accepted(&host.agent, ask_agent(&agent, &voter, REQUEST_TIMEOUT).await?)?;
         }
@@ -394,19 +354,47 @@ impl<'a> ClusterCreation<'a> {
 
     /// Creates and starts the coordinator, and returns its address.
     async fn start_coordinator(&self) -> Result<String, Error> {
-        let placed = self.coordinator_instance(Role::Primary)?;
-        let addresses = self.layout.addresses(&placed.location);
-        let standby = self.layout.replica(CATALOG, Role::Mirror);
-        let standby =
-            standby.into_iter().flat_map(|placed| self.layout.addresses(&placed.location));
-        let coordinators: Vec<String> = addresses.iter().cloned().chain(standby).collect();
+        let placed = self.coordinator()?;
+        let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
+        let agent_addresses = host.map(|host| host.agent.clone()).unwrap_or_default();
+        let agent = AgentTarget::of_host(&self.client, &placed.location.host, &agent_addresses);
+        let before = coordinator_status(&agent, placed).await;
 
-        let order = InstanceSpec {
+        // Any coordinator has a higher epoch, so this order never overrides one of its own.
+        let order = AgentRequest::SetDesiredStates {
+            cluster: self.cluster,
+            coordinator_epoch: 0,
+            number: 0,
+            specs: [(placed.dbid, self.coordinator_spec(placed))].into(),
+            catalog_backup: None,
+        };
+        let has_served = match ask_agent(&agent, &order, REQUEST_TIMEOUT).await? {
+            // The coordinator has already contacted this agent: an earlier attempt got this far.
+            AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => true,
+            answer => {
+                expect_accepted(&agent_addresses, answer)?;
+                false
+            }
+        };
+
+        let revision_before = before.map(|status| status.revision);
+        self.await_coordinator(&OrderedCoordinator { placed, agent, revision_before, has_served })
+            .await
+    }
+
+    fn coordinator_spec(&self, placed: &PlacedInstance) -> InstanceSpec {
+        let addresses = self.layout.addresses(&placed.location);
+        let mut coordinators = addresses.clone();
+        if let Some(standby) = self.layout.replica(CATALOG, Role::Mirror) {
+            coordinators.extend(self.layout.addresses(&standby.location));
+        }
+
+        InstanceSpec {
             shard: CATALOG,
             instance: self.instance(placed),
             log: LogId(self.derived_id("catalog")),
             segment_bytes: MIN_SEGMENT_BYTES,
-            addresses: addresses.clone(),
+            addresses,
             data_dir: placed.location.data_dir.clone(),
             desired_state: DesiredState::New,
             run: 1,
@@ -416,29 +404,13 @@ impl<'a> ClusterCreation<'a> {
             max_rate_bytes: None,
             settings: self.config.coordinator_settings(),
             program: Vec::new(),
-        };
+        }
+    }
 
-        let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
-        let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
-        let target = AgentTarget::of_host(&self.client, &placed.location.host, &agent);
-        let failed_before = coordinator_status(&target, placed).await.map(|(revision, _)| revision);
-
-        let ask = AgentRequest::SetDesiredStates {
-            cluster: self.cluster,
-            coordinator_epoch: 0,
-            number: 0,
-            specs: [(placed.dbid, order)].into(),
-            catalog_backup: None,
-        };
-        let has_served = match ask_agent(&target, &ask, REQUEST_TIMEOUT).await? {
-            // The coordinator has already contacted this agent: an earlier attempt got this far.
-            AgentResponse::Denied(Denial { reason: DenialReason::StaleEpoch, .. }) => true,
-            answer => {
-                expect_accepted(&agent, answer)?;
-                false
-            }
-        };
-        let until = Instant::now() + self.timeout;
+    /// Waits until the coordinator answers, and returns the address at which it does.
+    async fn await_coordinator(&self, ordered: &OrderedCoordinator<'_>) -> Result<String, Error> {
+        let addresses = self.layout.addresses(&ordered.placed.location);
+        let deadline = Instant::now() + self.timeout;
 
         // The coordinator may be reachable on one network only.
         for address in addresses.iter().cycle() {
@@ -448,29 +420,14 @@ impl<'a> ClusterCreation<'a> {
                 return Ok(address.clone());
             }
 
-            let is_late = Instant::now() >= until;
-            let host = &placed.location.host;
-            match coordinator_status(&target, placed).await {
-                // An exit from before this command may have a cause that is gone.
-                Some((revision, ProcessState::Exited { text, .. }))
-                    if is_late || Some(revision) != failed_before =>
-                {
-                    return Err(Error::NoCoordinator(format!("on {host}, {text}; {REPEAT}")));
-                }
-                Some((_, ProcessState::Stopped)) if has_served => {
-                    let text = "the cluster exists already, and is stopped; start it with \
-                                `outrigger start --cluster FILE.toml`";
-                    return Err(Error::refused(text.to_owned()));
-                }
-                _ => {}
-            }
-
+            let is_late = Instant::now() >= deadline;
+            ordered.check_process(is_late).await?;
             if is_late && let Err(error) = answer {
                 return Err(error.into());
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(Error::Partial("the coordinator has no address".to_owned()))
+        Err(Error::partial("the coordinator has no address"))
     }
 
     /// Sends the whole plan to the coordinator.
@@ -509,20 +466,60 @@ impl<'a> ClusterCreation<'a> {
         match ask_coordinator(&self.client, address, request, self.timeout).await? {
             Answer::Done { .. } => Ok(()),
             Answer::Denied(Denial { text, .. }) => Err(Error::refused(text)),
-            _ => Err(Error::Partial("the coordinator sent an unexpected answer".to_owned())),
+            _ => Err(Error::partial("the coordinator sent an unexpected answer")),
         }
     }
 }
 
-/// Returns the revision of an agent's status, and the coordinator's process in it.
+/// A coordinator whose agent has been told to start it.
+struct OrderedCoordinator<'a> {
+    placed: &'a PlacedInstance,
+    agent: AgentTarget,
+    /// The revision of the agent's status before that order, if it had the coordinator already.
+    revision_before: Option<u64>,
+    /// Whether the coordinator has served before this command.
+    has_served: bool,
+}
+
+impl OrderedCoordinator<'_> {
+    /// Fails if the agent shows that waiting longer is of no use.
+    async fn check_process(&self, is_late: bool) -> Result<(), Error> {
+        let Some(status) = coordinator_status(&self.agent, self.placed).await else {
+            return Ok(());
+        };
+
+        // An exit from before this command may have a cause that is gone.
+        let is_recent = Some(status.revision) != self.revision_before;
+        match status.process {
+            ProcessState::Exited { text, .. } if is_late || is_recent => {
+                let host = &self.placed.location.host;
+                Err(Error::NoCoordinator(format!("on {host}, {text}; {REPEAT}")))
+            }
+            ProcessState::Stopped if self.has_served => Err(Error::refused(
+                "the cluster exists already, and is stopped; start it with \
+                 `outrigger start --cluster FILE.toml`",
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// What an agent reports about the coordinator's process.
+struct CoordinatorStatus {
+    /// The revision of the agent's whole status.
+    revision: u64,
+    process: ProcessState,
+}
+
 async fn coordinator_status(
     agent: &AgentTarget,
     placed: &PlacedInstance,
-) -> Option<(u64, ProcessState)> {
+) -> Option<CoordinatorStatus> {
     let answer =
         ask_agent(agent, &AgentRequest::Watch { known_revision: None }, REQUEST_TIMEOUT).await;
     let Ok(AgentResponse::Status { revision, instances, .. }) = answer else { return None };
-    Some((revision, instances.into_iter().find(|instance| instance.dbid == placed.dbid)?.process))
+    let coordinator = instances.into_iter().find(|instance| instance.dbid == placed.dbid)?;
+    Some(CoordinatorStatus { revision, process: coordinator.process })
 }
 
 fn expect_accepted(agent: &[String], reply: AgentResponse) -> Result<(), Error> {

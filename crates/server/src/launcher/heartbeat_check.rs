@@ -1,8 +1,13 @@
 //! The last step of the creation of a cluster: failure detection must hear every instance.
+//!
+//! Heartbeats do not use the connections of replication, so a firewall can block them although all
+//! replicas are in sync. The coordinator would then take healthy instances for dead.
 
 use std::time::Duration;
 
-use outrigger_cluster::internals::admin::{Answer, InstanceCondition, Request};
+use outrigger_cluster::internals::admin::{
+    Answer, ClusterState, InstanceCondition, InstanceState, Request,
+};
 use outrigger_cluster::internals::ask_coordinator;
 use outrigger_net::internals::rpc::RpcClient;
 use tokio::time::{Instant, sleep};
@@ -30,17 +35,15 @@ pub(super) async fn wait_for_heartbeats(
         let Answer::State(state) =
             ask_coordinator(cluster, address, &Request::State, timeout).await?
         else {
-            return Err(Error::Partial("the coordinator sent an unexpected answer".to_owned()));
+            return Err(Error::partial("the coordinator sent an unexpected answer"));
         };
 
-        let find =
-            |condition| state.instances.iter().find(|instance| instance.condition == condition);
-        let dead = find(InstanceCondition::Dead);
+        let dead = find_instance(&state, InstanceCondition::Dead);
         if dead.is_some() {
             steady_since = Instant::now();
         }
 
-        match dead.or_else(|| find(InstanceCondition::Suspect)) {
+        match dead.or_else(|| find_instance(&state, InstanceCondition::Suspect)) {
             Some(unheard) if started.elapsed() >= timeout => {
                 return Err(Error::Partial(format!(
                     "dbid {} on {} is in sync, but {}; see `outrigger state -e`",
@@ -48,16 +51,21 @@ pub(super) async fn wait_for_heartbeats(
                 )));
             }
             None if steady_since.elapsed() >= STEADY_PERIOD => {
-                for silent in
-                    state.instances.iter().flat_map(|instance| &instance.unreachable_addresses)
-                {
-                    print_error(format_args!(
-                        "warning: no heartbeats from {silent}; check the firewall"
-                    ));
-                }
+                warn_of_unreachable_addresses(&state);
                 return Ok(());
             }
             _ => sleep(POLL_INTERVAL).await,
         }
+    }
+}
+
+fn find_instance(state: &ClusterState, condition: InstanceCondition) -> Option<&InstanceState> {
+    state.instances.iter().find(|instance| instance.condition == condition)
+}
+
+/// An instance with several addresses counts as alive while it answers at one of them.
+fn warn_of_unreachable_addresses(state: &ClusterState) {
+    for address in state.instances.iter().flat_map(|instance| &instance.unreachable_addresses) {
+        print_error(format_args!("warning: no heartbeats from {address}; check the firewall"));
     }
 }

@@ -1,4 +1,8 @@
 //! What the agents know while no coordinator answers: which processes run, and why others exited.
+//!
+//! Every agent keeps a backup of the catalog, so a single agent that answers leads to all others.
+//! [`HostSurvey::diagnosis`] turns their answers into the reason why no coordinator serves, and the
+//! command that helps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,6 +14,7 @@ use outrigger_cluster::internals::{
 };
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::generation::GenerationState;
+use tokio::task::JoinSet;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const EXITED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,8 +25,8 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The answers of the agents.
 pub(crate) struct HostSurvey {
-    /// Each host with its instances; `None` if its agent does not answer.
-    pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
+    /// In the order of their names.
+    pub(crate) hosts: Vec<SurveyedHost>,
     /// The newest backup of the catalog that an agent has.
     pub(crate) backup: CatalogBackup,
     /// The generation state of each agent that has answered, by its host.
@@ -29,6 +34,19 @@ pub(crate) struct HostSurvey {
     /// The hosts that have the only vote, and have not heard all others since they booted.
     awaiting_generation_check: BTreeSet<String>,
     cluster: RpcClient,
+}
+
+/// A host whose agent was asked.
+pub(crate) struct SurveyedHost {
+    pub(crate) host: Host,
+    /// `None` if the agent does not answer.
+    pub(crate) instances: Option<Vec<InstanceInventory>>,
+}
+
+impl SurveyedHost {
+    pub(crate) const fn has_answered(&self) -> bool {
+        self.instances.is_some()
+    }
 }
 
 impl HostSurvey {
@@ -48,18 +66,16 @@ impl HostSurvey {
         };
         survey.add(hosts, limit).await;
 
-        let known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
+        let mut known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
         if !known.is_empty() {
-            // A silent agent may have been named by an address alone.
-            survey.hosts.retain(|(host, answer)| answer.is_some() || known.contains(host));
-            let is_new =
-                |host: &Host| survey.hosts.iter().all(|(asked, _)| asked.name != host.name);
-            let others = known.into_iter().filter(is_new).collect();
-            survey.add(others, limit).await;
+            // A silent agent may have been named by an address alone. The catalog has its real name.
+            survey.hosts.retain(|asked| asked.has_answered() || known.contains(&asked.host));
+            known.retain(|host| survey.all_hosts().all(|asked| asked.name != host.name));
+            survey.add(known, limit).await;
         }
 
-        survey.hosts.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
-        survey.hosts.dedup_by(|(left, _), (right, _)| left.name == right.name);
+        survey.hosts.sort_by(|left, right| left.host.name.cmp(&right.host.name));
+        survey.hosts.dedup_by(|left, right| left.host.name == right.host.name);
         survey
     }
 
@@ -78,16 +94,18 @@ impl HostSurvey {
         let is_ours = survey
             .coordinators()
             .filter_map(|(_, instance)| instance.spec.addresses.first()?.rsplit_once(':'))
-            .any(|(_, port)| places.iter().any(|place| place.1 == port));
+            .any(|(_, port)| places.iter().any(|(_, wanted)| *wanted == port));
         is_ours.then_some(survey)
     }
 
     async fn add(&mut self, hosts: Vec<Host>, limit: Duration) {
-        let ask = |host: Host| {
+        let mut asked = JoinSet::new();
+        for host in hosts {
             let agent = AgentTarget::at(&self.cluster, &host.agent_addresses);
-            async move { (ask_agent(&agent, &AgentRequest::Inspect, limit).await, host) }
-        };
-        let asked: tokio::task::JoinSet<_> = hosts.into_iter().map(ask).collect();
+            asked.spawn(
+                async move { (ask_agent(&agent, &AgentRequest::Inspect, limit).await, host) },
+            );
+        }
 
         for (answer, host) in asked.join_all().await {
             let Ok(AgentResponse::Inventory {
@@ -99,13 +117,12 @@ impl HostSurvey {
                 ..
             }) = answer
             else {
-                self.hosts.push((host, None));
+                self.hosts.push(SurveyedHost { host, instances: None });
                 continue;
             };
 
-            let order = |backup: &CatalogBackup| (backup.rows.cluster, backup.rows.revision);
             if let Some(Ok(backup)) = catalog_backup.map(|stored| stored.decode())
-                && order(&backup) > order(&self.backup)
+                && is_newer(&backup, &self.backup)
             {
                 self.backup = backup;
             }
@@ -115,7 +132,7 @@ impl HostSurvey {
                 self.awaiting_generation_check.insert(host.name.clone());
             }
             self.generation_states.insert(host.name.clone(), generation_state);
-            self.hosts.push((host, Some(instances)));
+            self.hosts.push(SurveyedHost { host, instances: Some(instances) });
         }
     }
 
@@ -133,14 +150,23 @@ impl HostSurvey {
     }
 
     pub(crate) fn instances(&self) -> impl Iterator<Item = &InstanceInventory> {
-        self.hosts.iter().flat_map(|(_, found)| found).flatten()
+        self.hosts.iter().flat_map(|asked| &asked.instances).flatten()
+    }
+
+    pub(crate) fn all_hosts(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().map(|asked| &asked.host)
+    }
+
+    /// Returns the hosts whose agents do not answer.
+    fn silent_hosts(&self) -> Vec<&Host> {
+        self.hosts.iter().filter(|asked| !asked.has_answered()).map(|asked| &asked.host).collect()
     }
 
     /// Returns the coordinator and the standby, as far as their agents answer.
     pub(crate) fn coordinators(&self) -> impl Iterator<Item = (&Host, &InstanceInventory)> {
-        let hosts = self.hosts.iter();
-        let all = hosts
-            .flat_map(|(host, found)| found.iter().flatten().map(move |instance| (host, instance)));
+        let all = self.hosts.iter().flat_map(|SurveyedHost { host, instances }| {
+            instances.iter().flatten().map(move |instance| (host, instance))
+        });
         all.filter(|(host, instance)| {
             instance.spec.shard == CATALOG
                 && instance.spec.desired_state != DesiredState::Removed
@@ -166,24 +192,30 @@ impl HostSurvey {
         self.awaits_generation_check(host) && (is_being_replaced || self.is_left_out(host))
     }
 
+    /// Returns whether the agent of this host starts nothing until it has heard from all others,
+    /// because they may have forced a recovery without it.
     pub(crate) fn awaits_generation_check(&self, host: &Host) -> bool {
         self.awaiting_generation_check.contains(&host.name)
     }
 
     /// Describes the risk of starting a host that has not heard all others since it booted.
     pub(crate) fn lone_start_risk(&self) -> Option<String> {
-        let hosts = self.hosts.iter().map(|(host, _)| host);
-        let mut waiting = hosts.clone().filter(|host| self.awaits_generation_check(host));
-        let name = &waiting.find(|host| !self.must_keep_waiting(host))?.name;
+        let waiting = self
+            .all_hosts()
+            .find(|host| self.awaits_generation_check(host) && !self.must_keep_waiting(host))?;
+        let name = &waiting.name;
 
         // If all hosts answer here, it is unknown which of them the waiting one cannot reach.
-        let has_silent = self.hosts.iter().any(|(_, answer)| answer.is_none());
-        let unheard = self.hosts.iter().filter(|(_, answer)| answer.is_none() || !has_silent);
-        let others = unheard.map(|(host, _)| host.name.as_str()).filter(|other| other != name);
+        let mut unheard = self.silent_hosts();
+        if unheard.is_empty() {
+            unheard.extend(self.all_hosts());
+        }
+        unheard.retain(|host| host.name != *name);
+
         Some(format!(
             "since it booted, {name} has not heard from {}, which may have taken over; in that \
              case {name} would serve old rows, and the writes that it acknowledges would be lost",
-            others.collect::<Vec<_>>().join(", ")
+            join_names(&unheard, ", ")
         ))
     }
 
@@ -193,9 +225,9 @@ impl HostSurvey {
             return "`outrigger standby activate --lost HOST,... --cluster FILE.toml`".to_owned();
         }
 
-        let silent = self.hosts.iter().filter(|(_, answer)| answer.is_none());
-        let lost: Vec<_> = silent.map(|(host, _)| host.name.as_str()).collect();
-        format!("`{}`", format!("outrigger standby activate --lost {}", lost.join(",")).trim_end())
+        let lost = join_names(&self.silent_hosts(), ",");
+        let command = format!("outrigger standby activate --lost {lost}");
+        format!("`{}`", command.trim_end())
     }
 
     /// Returns the coordinator according to the newest control file, if its agent answers.
@@ -213,7 +245,9 @@ impl HostSurvey {
     /// Returns the standby, or else a coordinator that may have been replaced.
     pub(crate) fn standby(&self) -> Option<(&Host, &InstanceInventory)> {
         let acting = self.acting().map(|(_, instance)| instance.dbid);
-        self.coordinators().min_by_key(|(_, instance)| Some(instance.dbid) == acting)
+        self.coordinators()
+            .find(|(_, instance)| Some(instance.dbid) != acting)
+            .or_else(|| self.coordinators().next())
     }
 
     /// Returns whether the coordinator's process has exited by itself.
@@ -224,20 +258,8 @@ impl HostSurvey {
 
     /// Returns why no coordinator serves, and what to type; `None` if the agents do not tell.
     pub(crate) fn diagnosis(&self) -> Option<String> {
-        let silent: Vec<_> = self
-            .hosts
-            .iter()
-            .filter(|(_, answer)| answer.is_none())
-            .map(|(host, _)| host)
-            .collect();
-        let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
-
-        let command = self.forced_recovery_command();
-        if self
-            .generation_states
-            .values()
-            .any(|generation_state| generation_state.last_fence().is_some())
-        {
+        if self.generation_states.values().any(|state| state.last_fence().is_some()) {
+            let command = self.forced_recovery_command();
             return Some(format!("a forced recovery has not finished: {command}"));
         }
 
@@ -249,48 +271,88 @@ impl HostSurvey {
         }
 
         let Some((_, any_coordinator)) = self.coordinators().next() else {
-            let has_catalog = !self.backup.rows.hosts.is_empty() && !silent.is_empty();
-            return has_catalog.then(|| {
-                format!(
-                    "no host with the catalog answers; start the agent of {names}, or if the \
-                     hosts are off for good: {command}"
-                )
-            });
+            return self.diagnose_missing_catalog();
         };
-
-        let voters = &any_coordinator.spec.voters;
-        let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
-        let all = voters.len();
-        let left = voters.len().saturating_sub(lost);
-        if lost > 0 && left <= all / 2 && !self.has_coordinator_exited() {
-            return Some(format!(
-                "a coordinator needs {} of {all} voting agents, and has {left}; start the agents \
-                 of {names}, or if the hosts are off for good: {command}",
-                all / 2 + 1
-            ));
+        if let Some(diagnosis) = self.diagnose_missing_majority(&any_coordinator.spec.voters) {
+            return Some(diagnosis);
         }
 
-        let Some((host, coordinator)) = self.acting() else {
-            let addresses = self.standby()?.1.spec.addresses.join(",");
-            let activate = format!("`outrigger standby activate --standby {addresses}`");
-            return Some(if silent.is_empty() {
-                format!("no agent has the coordinator any more: {activate}")
-            } else {
-                format!(
-                    "the coordinator's host does not answer; start the agent of {names}, or if \
-                     the host is lost: {activate}"
-                )
-            });
-        };
-
-        let start = format!("`outrigger start --agent {}`", host.agent_addresses.first()?);
-        let subject = format!("the coordinator (dbid {} on {})", coordinator.dbid, host.name);
-        match &coordinator.process {
-            ProcessState::Exited { text, .. } => {
-                Some(format!("{subject} is down: {text}; remove the cause, then {start}"))
-            }
-            ProcessState::Stopped => Some(format!("{subject} was stopped; start it with {start}")),
-            _ => None,
+        match self.acting() {
+            Some((host, coordinator)) => diagnose_process(host, coordinator),
+            None => self.diagnose_missing_coordinator(),
         }
     }
+
+    /// Neither the coordinator nor the standby is on a host that answers.
+    fn diagnose_missing_catalog(&self) -> Option<String> {
+        let silent = self.silent_hosts();
+        if self.backup.rows.hosts.is_empty() || silent.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "no host with the catalog answers; start the agent of {}, or if the hosts are off for \
+             good: {}",
+            join_names(&silent, ", "),
+            self.forced_recovery_command()
+        ))
+    }
+
+    /// Too few of the `voters` answer. A coordinator that has exited has a more precise reason.
+    fn diagnose_missing_majority(&self, voters: &[Vec<String>]) -> Option<String> {
+        let silent = self.silent_hosts();
+        let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
+        let all = voters.len();
+        let left = all.saturating_sub(lost);
+        let majority = all / 2 + 1;
+        if lost == 0 || left >= majority || self.has_coordinator_exited() {
+            return None;
+        }
+
+        Some(format!(
+            "a coordinator needs {majority} of {all} voting agents, and has {left}; start the \
+             agents of {}, or if the hosts are off for good: {}",
+            join_names(&silent, ", "),
+            self.forced_recovery_command()
+        ))
+    }
+
+    /// Only the standby is on a host that answers.
+    fn diagnose_missing_coordinator(&self) -> Option<String> {
+        let (_, standby) = self.standby()?;
+        let addresses = standby.spec.addresses.join(",");
+        let activate = format!("`outrigger standby activate --standby {addresses}`");
+
+        let silent = self.silent_hosts();
+        if silent.is_empty() {
+            return Some(format!("no agent has the coordinator any more: {activate}"));
+        }
+        Some(format!(
+            "the coordinator's host does not answer; start the agent of {}, or if the host is \
+             lost: {activate}",
+            join_names(&silent, ", ")
+        ))
+    }
+}
+
+/// The coordinator's agent answers, so it knows if the process has exited or was stopped.
+fn diagnose_process(host: &Host, coordinator: &InstanceInventory) -> Option<String> {
+    let start = format!("`outrigger start --agent {}`", host.agent_addresses.first()?);
+    let subject = format!("the coordinator (dbid {} on {})", coordinator.dbid, host.name);
+    match &coordinator.process {
+        ProcessState::Exited { text, .. } => {
+            Some(format!("{subject} is down: {text}; remove the cause, then {start}"))
+        }
+        ProcessState::Stopped => Some(format!("{subject} was stopped; start it with {start}")),
+        _ => None,
+    }
+}
+
+/// Orders backups by their generation first, and by their revision within one generation.
+fn is_newer(backup: &CatalogBackup, other: &CatalogBackup) -> bool {
+    (backup.rows.cluster, backup.rows.revision) > (other.rows.cluster, other.rows.revision)
+}
+
+fn join_names(hosts: &[&Host], separator: &str) -> String {
+    hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(separator)
 }

@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
-use outrigger_archive::Time;
+use anyhow::{Context, bail};
 use outrigger_archive::internals::{Archive, FollowMode, FollowSource, Inventory, Plan, detached};
+use outrigger_archive::{ArchiveError, Time};
 use outrigger_cluster::internals::admin::Request;
 use outrigger_cluster::internals::placement::{Layout, Role};
 use outrigger_cluster::internals::{
@@ -36,7 +37,7 @@ const FOLLOWER_SEGMENT_BYTES: u64 = 8 << 20;
 pub(crate) struct ClusterRestore<'a> {
     config: ClusterConfig,
     layout: &'a Layout,
-    request: RestoreRequest,
+    pub request: RestoreRequest,
     /// The state that it restores.
     pub plan: Plan,
     /// The later time that the request would reach, if it did not continue an interrupted restore.
@@ -69,15 +70,14 @@ impl EarlierRestore {
             let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
             let status =
                 ask_agent(&agent, &AgentRequest::Watch { known_revision: None }, max_wait).await?;
+            // An agent that does not tell must not pass for empty.
             let has_instances = match status {
                 AgentResponse::Status { instances, .. } => !instances.is_empty(),
                 _ => true,
             };
 
-            let job = ask_restore(&agent, None, max_wait)
-                .await?
-                .job
-                .filter(|job| job.request == *request);
+            let job = ask_restore(&agent, None, max_wait).await?.job;
+            let job = job.filter(|job| job.request == *request);
             if has_instances && job.is_none() {
                 let text = format!(
                     "host {} belongs to a cluster, and a restore creates a new one; use agents \
@@ -88,11 +88,59 @@ impl EarlierRestore {
             }
 
             earlier.plan = earlier.plan.or(job.map(|job| job.plan));
+            // Instances are created only after every host has restored its data.
             earlier.is_staged |= has_instances;
         }
 
         Ok(earlier)
     }
+
+    /// Keeps the plan of the earlier attempt if that still answers the request, and otherwise makes
+    /// a new one. This blocks while it reads the archive.
+    fn choose_plan(self, request: &RestoreRequest) -> Result<ChosenPlan, ArchiveError> {
+        if self.is_staged
+            && let Some(plan) = self.plan
+        {
+            return Ok(ChosenPlan { plan, skipped_time: None });
+        }
+
+        let archive = Archive::open(&request.from)?;
+        let inventory = Inventory::for_restore(&archive, request.accepts_nearest)?;
+        if let Some(warning) = inventory.warning {
+            print_error(format_args!("warning: {warning}"));
+        }
+
+        let fresh = inventory.plan(&request.to)?;
+        match self.plan {
+            Some(plan) if inventory.can_continue(&plan, &request.to, &fresh) => {
+                // A second site gets the later commits anyway, by following the archive.
+                let forgoes_commits = fresh.time > plan.time && !request.follows;
+                Ok(ChosenPlan { plan, skipped_time: forgoes_commits.then_some(fresh.time) })
+            }
+            _ => Ok(ChosenPlan { plan: fresh, skipped_time: None }),
+        }
+    }
+}
+
+/// The fields of [`ClusterRestore`] that come from the archive.
+struct ChosenPlan {
+    plan: Plan,
+    skipped_time: Option<Time>,
+}
+
+/// A host whose agent has been given its part of the restore.
+struct RestoringHost<'a> {
+    name: &'a str,
+    agent: AgentTarget,
+    job: HostJob,
+}
+
+/// The progress of all instances together.
+#[derive(Default)]
+struct Progress {
+    done_bytes: u64,
+    total_bytes: u64,
+    unfinished_instances: usize,
 }
 
 impl<'a> ClusterRestore<'a> {
@@ -108,28 +156,8 @@ impl<'a> ClusterRestore<'a> {
     ) -> Result<Self, Error> {
         let wanted = request.clone();
         let is_staged = earlier.is_staged;
-        let planned = detached(move || {
-            if is_staged && let Some(plan) = earlier.plan.clone() {
-                return Ok((plan, None));
-            }
-
-            let inventory =
-                Inventory::for_restore(&Archive::open(&wanted.from)?, wanted.accepts_nearest)?;
-            if let Some(warning) = inventory.warning {
-                print_error(format_args!("warning: {warning}"));
-            }
-
-            let fresh = inventory.plan(&wanted.to)?;
-            match earlier.plan {
-                Some(plan) if inventory.can_continue(&plan, &wanted.to, &fresh) => {
-                    let forgoes_commits = fresh.time > plan.time && !wanted.follows;
-                    Ok((plan, forgoes_commits.then_some(fresh.time)))
-                }
-                _ => Ok((fresh, None)),
-            }
-        });
-
-        let (plan, skipped_time) = planned.await?;
+        let ChosenPlan { plan, skipped_time } =
+            detached(move || earlier.choose_plan(&wanted)).await?;
         let map = check_fit(config, layout, &request, &plan).map_err(Error::refused)?;
 
         let mut config = config.clone();
@@ -199,68 +227,80 @@ impl<'a> ClusterRestore<'a> {
     /// Has all hosts restore their instances, and waits for them.
     async fn stage(&self, creation: &ClusterCreation<'_>) -> Result<(), Error> {
         let ClusterCreation { show_progress, timeout, .. } = *creation;
-        let mut jobs = Vec::new();
+        let mut hosts = Vec::new();
         for host in &self.config.hosts {
             let agent = AgentTarget::of_host(&creation.client, host.name(), &host.agent);
             let job = self.job(creation.cluster, host.name());
             ask_restore(&agent, Some(&job), timeout).await?;
-            jobs.push((host.name(), agent, job));
+            hosts.push(RestoringHost { name: host.name(), agent, job });
         }
 
         let bar = WaitProgress::new("restoring", show_progress);
-        let mut reported = Instant::now();
+        let mut reported_at = Instant::now();
         loop {
-            let mut done = 0_u64;
-            let mut total = 0_u64;
-            let mut is_complete = true;
-            for (host, agent, job) in &jobs {
-                let found = ask_restore(agent, None, timeout).await?;
-                if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
-                    return Err(Error::Partial(format!(
-                        "the agent of {host} has restarted, or has another job; repeat the command"
-                    )));
-                }
-
-                for (RestoreTarget { shard, .. }, progress) in
-                    job.instances.iter().zip(found.instances)
-                {
-                    let plan = self.plan.shards.iter().find(|plan| plan.shard == shard.0);
-                    let bytes = plan.map_or(0, |plan| plan.bytes());
-                    total = total.saturating_add(bytes);
-
-                    match progress.outcome {
-                        Some(Ok(())) => done = done.saturating_add(bytes),
-                        None => {
-                            done = done.saturating_add(progress.done_bytes);
-                            is_complete = false;
-                        }
-                        Some(Err(cause)) => {
-                            return Err(Error::refused(format!(
-                                "content {shard} on {host} is not restored: {cause}. Repeat the \
-                                 command to continue; with a corrupt archive, add --nearest"
-                            )));
-                        }
-                    }
-                }
+            let mut progress = Progress::default();
+            for host in &hosts {
+                self.add_progress(host, timeout, &mut progress).await?;
             }
 
-            let mebibytes =
-                |bytes: u64| usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX);
-            let done = mebibytes(done);
-            let total = mebibytes(total);
-            if is_complete {
+            let done = mebibytes(progress.done_bytes);
+            let total = mebibytes(progress.total_bytes);
+            if progress.unfinished_instances == 0 {
                 drop(bar);
                 return creation.report(&format!("{total} MiB are restored and verified"));
             }
 
             bar.set(done, total, "MiB are restored");
-            if !is_interactive() && reported.elapsed() >= REPORT_INTERVAL {
-                reported = Instant::now();
+            if !is_interactive() && reported_at.elapsed() >= REPORT_INTERVAL {
+                reported_at = Instant::now();
                 creation.report(&format!("{done} of {total} MiB are restored"))?;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
+
+    /// Asks a host how far its instances are, and adds that to `sum`.
+    ///
+    /// # Errors
+    /// The agent no longer has its job, or the restore of an instance has failed.
+    async fn add_progress(
+        &self,
+        RestoringHost { name, agent, job }: &RestoringHost<'_>,
+        timeout: Duration,
+        sum: &mut Progress,
+    ) -> Result<(), Error> {
+        let found = ask_restore(agent, None, timeout).await?;
+        if found.job.as_ref() != Some(job) || found.instances.len() != job.instances.len() {
+            return Err(Error::Partial(format!(
+                "the agent of {name} has restarted, or has another job; repeat the command"
+            )));
+        }
+
+        for (RestoreTarget { shard, .. }, progress) in job.instances.iter().zip(found.instances) {
+            let plan = self.plan.shards.iter().find(|plan| plan.shard == shard.0);
+            let bytes = plan.map_or(0, |plan| plan.bytes());
+            sum.total_bytes = sum.total_bytes.saturating_add(bytes);
+
+            match progress.outcome {
+                Some(Ok(())) => sum.done_bytes = sum.done_bytes.saturating_add(bytes),
+                None => {
+                    sum.done_bytes = sum.done_bytes.saturating_add(progress.done_bytes);
+                    sum.unfinished_instances += 1;
+                }
+                Some(Err(cause)) => {
+                    return Err(Error::refused(format!(
+                        "content {shard} on {name} is not restored: {cause}. Repeat the command to \
+                         continue; with a corrupt archive, add --nearest"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn mebibytes(bytes: u64) -> usize {
+    usize::try_from(bytes.div_ceil(1 << 20)).unwrap_or(usize::MAX)
 }
 
 /// Returns the partition map of the new cluster, or why that cannot take the state.
@@ -269,31 +309,40 @@ fn check_fit(
     layout: &Layout,
     request: &RestoreRequest,
     plan: &Plan,
-) -> Result<PartitionMap, String> {
+) -> anyhow::Result<PartitionMap> {
     let map = PartitionMap::of_layout(&plan.layout)
-        .ok_or("the archive is that of an embedded node; restore it with its own program")?;
+        .context("the archive is that of an embedded node; restore it with its own program")?;
+
+    if config.archive().is_some_and(|own| own.url == request.from.url) {
+        bail!(
+            "the new cluster must not write to the archive of its source; change or remove \
+             `archive` in the cluster file"
+        );
+    }
+    if plan.layout.is_key_value != config.program.is_empty() {
+        bail!(
+            "another program has written the archive; give the cluster file the `program` of the \
+             source"
+        );
+    }
+    if !plan.layout.shards.iter().zip(0..).all(|(shard, expected)| *shard == expected) {
+        bail!("the contents of the archive are not numbered from 0; use `outrigger backup export`");
+    }
+
     let archived = plan.shards.len();
     let planned = layout.segments(Role::Primary).len();
     let counts = format!("the archive has {archived} contents, and the cluster file has {planned}");
+    if planned < archived {
+        bail!("{counts}; contents cannot be merged, so raise segments_per_host");
+    }
 
-    let refusal = if config.archive().is_some_and(|own| own.url == request.from.url) {
-        "the new cluster must not write to the archive of its source; change or remove `archive` \
-         in the cluster file"
-            .to_owned()
-    } else if plan.layout.is_key_value != config.program.is_empty() {
-        "another program has written the archive; give the cluster file the `program` of the source"
-            .to_owned()
-    } else if !plan.layout.shards.iter().zip(0..).all(|(shard, expected)| *shard == expected) {
-        "the contents of the archive are not numbered from 0; use `outrigger backup export`"
-            .to_owned()
-    } else if planned < archived {
-        format!("{counts}; contents cannot be merged, so raise segments_per_host")
-    } else if planned > archived && (request.follows || !plan.layout.is_key_value) {
-        format!("{counts}; a second site, or a cluster with a `program`, needs the same number")
-    } else if request.follows && map.moves.is_some() {
-        "the source is being expanded; create the second site afterwards".to_owned()
-    } else {
-        return Ok(map);
-    };
-    Err(refusal)
+    // Further shards get their rows as in an expansion, which only moves those of the key-value
+    // store, and not while a site follows another.
+    if planned > archived && (request.follows || !plan.layout.is_key_value) {
+        bail!("{counts}; a second site, or a cluster with a `program`, needs the same number");
+    }
+    if request.follows && map.moves.is_some() {
+        bail!("the source is being expanded; create the second site afterwards");
+    }
+    Ok(map)
 }

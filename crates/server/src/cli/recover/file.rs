@@ -7,83 +7,86 @@
 //!
 //! An error names its line. A duplicate instance or place is refused with both line numbers.
 
+use anyhow::{anyhow, bail};
 use outrigger_cluster::internals::admin::RecoverMode;
 use outrigger_cluster::internals::placement::InstanceLocation;
 
+use crate::cli::input_file::{self, LineError};
+
 /// A line of the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::cli) struct Entry {
+pub(super) struct Entry {
     /// The line number, from 1.
-    pub(in crate::cli) line: usize,
-    pub(in crate::cli) mode: RecoverMode,
-    pub(in crate::cli) failed: Location,
-    pub(in crate::cli) target: Option<Location>,
+    pub(super) line: usize,
+    pub(super) mode: RecoverMode,
+    /// Where the failed instance is now.
+    pub(super) failed: Location,
+    /// Where it is rebuilt; `None` if it is recovered in place.
+    pub(super) target: Option<Location>,
+}
+
+impl Entry {
+    /// Returns whether this line would put its instance in a place that `other` names.
+    fn moves_to_place_of(&self, other: &Self) -> bool {
+        self.target
+            .as_ref()
+            .is_some_and(|target| other.target.as_ref() == Some(target) || other.failed == *target)
+    }
 }
 
 /// A place as written in the file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::cli) struct Location {
-    pub(in crate::cli) host: Option<String>,
-    pub(in crate::cli) address: String,
-    pub(in crate::cli) port: u16,
-    pub(in crate::cli) data_dir: String,
+pub(super) struct Location {
+    pub(super) host: Option<String>,
+    pub(super) address: String,
+    pub(super) port: u16,
+    pub(super) data_dir: String,
 }
 
 impl Location {
     /// Returns whether this is the given place. The address may also be the name of the host.
-    pub(in crate::cli) fn matches(&self, place: &InstanceLocation) -> bool {
-        let host = self.host.as_ref().is_none_or(|host| *host == place.host);
-        let address = self.address == place.address || self.address == place.host;
-        host && address && (self.port, &self.data_dir) == (place.port, &place.data_dir)
+    pub(super) fn matches(&self, place: &InstanceLocation) -> bool {
+        let host_matches = self.host.as_ref().is_none_or(|host| *host == place.host);
+        let address_matches = self.address == place.address || self.address == place.host;
+        host_matches
+            && address_matches
+            && self.port == place.port
+            && self.data_dir == place.data_dir
     }
 }
 
-/// Parses the file.
-///
-/// # Errors
-/// The line number and the problem.
-pub(in crate::cli) fn parse(text: &str) -> Result<Vec<Entry>, (usize, String)> {
+pub(super) fn parse(text: &str) -> Result<Vec<Entry>, LineError> {
     let mut entries: Vec<Entry> = Vec::new();
-    for (number, line) in (1..).zip(text.lines()) {
-        let line = line.split('#').next().unwrap_or_default().trim();
-        if line.is_empty() {
-            continue;
-        }
-
-        let entry = parse_entry(number, line).map_err(|cause| (number, cause))?;
-        for other in &entries {
-            if other.failed == entry.failed {
-                let cause = format!("names the same instance as line {}", other.line);
-                return Err((number, cause));
-            }
-
-            let is_target_taken = entry.target.as_ref().is_some_and(|target| {
-                other.target.as_ref() == Some(target) || other.failed == *target
-            });
-            let is_target_of_other = other.target.as_ref() == Some(&entry.failed);
-            if is_target_taken || is_target_of_other {
-                return Err((number, format!("names the same place as line {}", other.line)));
-            }
-        }
-
+    for (number, line) in input_file::lines(text) {
+        let entry = parse_entry(number, line).map_err(|cause| LineError::new(number, cause))?;
+        check_unique(&entry, &entries).map_err(|cause| LineError::new(number, cause))?;
         entries.push(entry);
     }
-
     Ok(entries)
 }
 
-fn parse_entry(line: usize, text: &str) -> Result<Entry, String> {
+fn check_unique(entry: &Entry, earlier: &[Entry]) -> anyhow::Result<()> {
+    for other in earlier {
+        if other.failed == entry.failed {
+            bail!("names the same instance as line {}", other.line);
+        }
+        if entry.moves_to_place_of(other) || other.moves_to_place_of(entry) {
+            bail!("names the same place as line {}", other.line);
+        }
+    }
+    Ok(())
+}
+
+fn parse_entry(line: usize, text: &str) -> anyhow::Result<Entry> {
     let mut parts = text.split_whitespace();
     let (Some(first), second, None) = (parts.next(), parts.next(), parts.next()) else {
-        return Err("has more than two places; paths must not contain blanks".to_owned());
+        bail!("has more than two places; paths must not contain blanks");
     };
 
     let (mode, first) = match first.split_once('|') {
         Some(("I" | "i", rest)) => (RecoverMode::Auto, rest),
         // Files from WarehousePG may have this letter, which would otherwise pass for a host.
-        Some(("D" | "d", _)) => {
-            return Err("has the letter D; use F, which skips what the instance has".to_owned());
-        }
+        Some(("D" | "d", _)) => bail!("has the letter D; use F, which skips what the instance has"),
         Some(("F" | "f", rest)) => (RecoverMode::Full, rest),
         _ => (RecoverMode::Auto, first),
     };
@@ -99,25 +102,23 @@ fn parse_entry(line: usize, text: &str) -> Result<Entry, String> {
     }
 }
 
-fn parse_location(text: &str) -> Result<Location, String> {
+fn parse_location(text: &str) -> anyhow::Result<Location> {
     let parts: Vec<_> = text.split('|').collect();
     let (host, address, port, data_dir) = match parts[..] {
         [address, port, data_dir] => (None, address, port, data_dir),
         [host, address, port, data_dir] => (Some(host.to_owned()), address, port, data_dir),
-        _ => return Err(format!("{text:?}: give [HOST|]ADDRESS|PORT|DATADIR")),
+        _ => bail!("{text:?}: give [HOST|]ADDRESS|PORT|DATADIR"),
     };
 
-    let port = port.parse().map_err(|_| format!("{text:?}: {port:?} is not a port"))?;
+    let port = port.parse().map_err(|_| anyhow!("{text:?}: {port:?} is not a port"))?;
     if address.is_empty() || !data_dir.starts_with('/') {
-        return Err(format!(
-            "{text:?}: give an address, and a data directory that begins with '/'"
-        ));
+        bail!("{text:?}: give an address, and a data directory that begins with '/'");
     }
     Ok(Location { host, address: address.to_owned(), port, data_dir: data_dir.to_owned() })
 }
 
 /// Formats a place as it is written in the file.
-pub(in crate::cli) fn format_place(place: &InstanceLocation) -> String {
+pub(super) fn format_place(place: &InstanceLocation) -> String {
     format!("{}|{}|{}|{}", place.host, place.address, place.port, place.data_dir)
 }
 
@@ -148,17 +149,17 @@ mod tests {
     #[test]
     fn duplicates_are_refused_with_both_line_numbers() {
         let twice = parse("a|1|/x\n\n# two\na|1|/x\n").unwrap_err();
-        assert_eq!(twice, (4, "names the same instance as line 1".to_owned()));
+        assert_eq!(twice, LineError::new(4, "names the same instance as line 1"));
         let target = parse("a|1|/x c|1|/x\nb|1|/x c|1|/x\n").unwrap_err();
-        assert_eq!(target, (2, "names the same place as line 1".to_owned()));
+        assert_eq!(target, LineError::new(2, "names the same place as line 1"));
         let reused = parse("a|1|/x b|1|/x\nb|1|/x\n").unwrap_err();
-        assert_eq!(reused, (2, "names the same place as line 1".to_owned()));
+        assert_eq!(reused, LineError::new(2, "names the same place as line 1"));
     }
 
     #[test]
     fn a_parse_error_names_the_line() {
         for wrong in ["a|b", "a|x|/d", "a|1|d", "|1|/d", "a|1|/d b|1|/d c|1|/d", "D|a|1|/d"] {
-            assert_eq!(parse(&format!("\n{wrong}")).unwrap_err().0, 2, "{wrong}");
+            assert_eq!(parse(&format!("\n{wrong}")).unwrap_err().line, 2, "{wrong}");
         }
     }
 

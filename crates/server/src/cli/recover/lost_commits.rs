@@ -5,23 +5,22 @@ use outrigger_cluster::internals::admin::{ClusterState, ConsistencyWarningKind};
 
 use crate::cli::page::Page;
 
+/// The warnings which mean that a replica may have commits that its primary lacks.
+const MAY_HAVE_ONLY_COPY: [ConsistencyWarningKind; 3] = [
+    ConsistencyWarningKind::HasLostCommits,
+    ConsistencyWarningKind::EpochConflict,
+    ConsistencyWarningKind::AheadOfCatalog,
+];
+
 /// Adds a line to a plan for each of these replicas that may have the last copy of some commits.
 pub(in crate::cli) fn warn_of_lost_commits(
     plan: &mut Page,
     state: &ClusterState,
     replaced: impl Iterator<Item = Dbid>,
 ) {
-    let kinds = [
-        ConsistencyWarningKind::HasLostCommits,
-        ConsistencyWarningKind::EpochConflict,
-        ConsistencyWarningKind::AheadOfCatalog,
-    ];
     for dbid in replaced {
-        for warning in state
-            .consistency_warnings
-            .iter()
-            .filter(|warning| warning.dbid == Some(dbid) && kinds.contains(&warning.kind))
-        {
+        let own = state.consistency_warnings.iter().filter(|warning| warning.dbid == Some(dbid));
+        for warning in own.filter(|warning| MAY_HAVE_ONLY_COPY.contains(&warning.kind)) {
             plan.line(format!(
                 "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
                  are no longer served, and may be deleted; copy its data directory first",

@@ -1,14 +1,32 @@
-//! `outrigger recover`: recovers failed replicas, in place or elsewhere. With `-r` it restores
-//! every instance's preferred role.
+//! `outrigger recover`: brings failed replicas back into sync, in place or elsewhere. With `-r` it
+//! restores every instance's preferred role instead.
+//!
+//! The command copies no data itself. It chooses the replicas ([`selection`], or a [`mod@file`]),
+//! shows its [`plan`], and submits that to the coordinator as one operation, which goes on if the
+//! command is interrupted.
+//!
+//! The coordinator then readmits each replica and has its agent start it. What is copied depends on
+//! the [`RecoverMode`]:
+//!
+//! - `Auto`, shown as "Incremental": the replica keeps its files. The primary compares their logs,
+//!   the replica truncates its own where they diverge, and the primary streams the rest. So only
+//!   the missed log is sent. If the replica cannot continue from its files, or the primary has
+//!   recycled that log, the coordinator escalates to a rebuild.
+//! - `Full`: the agent runs `outrigger rebuild`, which fetches a snapshot of the primary's store
+//!   and the log from there on. A replica in a new place always begins this way.
 
 mod file;
 pub(super) mod lost_commits;
 mod plan;
+mod plan_output;
+mod selection;
 
 use std::io::Write;
 use std::num::NonZeroU64;
-use std::path::PathBuf;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 
+use anyhow::bail;
 use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterState, RecoverMode, Task};
 
@@ -20,6 +38,9 @@ use super::page::Page;
 use super::state::replicas::data_pairs;
 use crate::output::print_error;
 use crate::{Error, Verdict, output_file};
+
+/// The values of `--max-rate`, in bytes per second.
+const RATES: RangeInclusive<u64> = 32 << 10..=1 << 30;
 
 #[derive(Debug, Args)]
 pub(super) struct Recover {
@@ -58,7 +79,7 @@ pub(super) struct Recover {
 }
 
 /// Parses a rate: `64k`, `10M`, or a number of bytes.
-fn parse_rate(text: &str) -> Result<u64, String> {
+fn parse_rate(text: &str) -> anyhow::Result<u64> {
     let (digits, unit) = if let Some(digits) = text.strip_suffix(['k', 'K']) {
         (digits, 1 << 10)
     } else if let Some(digits) = text.strip_suffix('M') {
@@ -68,8 +89,8 @@ fn parse_rate(text: &str) -> Result<u64, String> {
     };
 
     match digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)) {
-        Some(rate) if (32 << 10..=1 << 30).contains(&rate) => Ok(rate),
-        _ => Err("give 32k to 1024M".to_owned()),
+        Some(rate) if RATES.contains(&rate) => Ok(rate),
+        _ => bail!("give 32k to 1024M"),
     }
 }
 
@@ -84,45 +105,66 @@ impl Recover {
         self.check_names(&state)?;
         let plan = Plan::new(&self, &state)?;
         if let Some(path) = &self.output {
-            let text = plan.to_file(&state);
-            output_file::create(path, |first| text.lines().next() == Some(first))?
-                .write_all(text.as_bytes())
-                .map_err(|cause| Error::file("cannot be written", path, cause))?;
-            self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
-            return Ok(Verdict::Good);
+            return self.write_input_file(path, &plan.to_file(&state));
         }
 
         for warning in &plan.warnings {
             print_error(format_args!("warning: {warning}"));
         }
 
+        if !plan.is_empty() {
+            return self.carry_out(plan, &state).await;
+        }
+        if state.hosts.iter().any(|host| host.has_returned) {
+            return self.readmit_returned_hosts().await;
+        }
+        self.client.print_done("No segments to recover")?;
+        Ok(Verdict::Good)
+    }
+
+    /// Writes the file of `-o`. An existing file is replaced only if it has the same header.
+    fn write_input_file(&self, path: &Path, text: &str) -> Result<Verdict, Error> {
+        output_file::create(path, |first| text.lines().next() == Some(first))?
+            .write_all(text.as_bytes())
+            .map_err(|cause| Error::file("cannot be written", path, cause))?;
+        self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
+        Ok(Verdict::Good)
+    }
+
+    /// Has the plan confirmed, submits it, and waits until its replicas are in sync.
+    async fn carry_out(&self, plan: Plan, state: &ClusterState) -> Result<Verdict, Error> {
         let client = &self.client;
-        if plan.is_empty() && state.hosts.iter().any(|host| host.has_returned) {
-            let plan = "let the hosts that have returned take part again".to_owned();
-            self.confirm.dry_run.stop(client, [plan]).await?;
-            let report = self.follow.run(client, Task::Recover(RecoverMode::Auto)).await?;
-            return report.print(client, "the hosts that have returned take part again");
-        }
-        if plan.is_empty() {
-            client.print_done("No segments to recover")?;
-            return Ok(Verdict::Good);
-        }
 
+        // A plan that only follows recoveries which are under way needs no confirmation.
         if plan.changes_something() || self.confirm.dry_run.is_set {
-            check_data_dirs(client, &state, &plan.hosts, &plan.rows).await?;
-            self.confirm.plan(&plan.page(&state), client, "Recover these segments?").await?;
+            check_data_dirs(client, state, &plan.hosts, &plan.rows).await?;
+            self.confirm.plan(&plan.page(state), client, "Recover these segments?").await?;
         }
 
-        claim_agents(client, &state, &plan.hosts).await?;
-        let report = self
-            .follow
-            .run(client, plan.into_task(self.max_rate.and_then(NonZeroU64::new)))
-            .await?;
-        let done = match report.operation.replicas.len() {
-            0 => "no segment needed a recovery; `outrigger state -f` shows the standby",
-            _ => "Segments successfully recovered.",
+        claim_agents(client, state, &plan.hosts).await?;
+        let report = self.follow.run(client, plan.into_task(self.max_rate_bytes())).await?;
+
+        let done = if report.operation.replicas.is_empty() {
+            "no segment needed a recovery; `outrigger state -f` shows the standby"
+        } else {
+            "Segments successfully recovered."
         };
         report.print(client, done)
+    }
+
+    /// Readmits the hosts that a forced recovery had named as lost. They wait for an administrator
+    /// even if none of their replicas needs a recovery.
+    async fn readmit_returned_hosts(&self) -> Result<Verdict, Error> {
+        let client = &self.client;
+        let plan = "let the hosts that have returned take part again".to_owned();
+        self.confirm.dry_run.stop(client, [plan]).await?;
+
+        let report = self.follow.run(client, Task::Recover(RecoverMode::Auto)).await?;
+        report.print(client, "the hosts that have returned take part again")
+    }
+
+    fn max_rate_bytes(&self) -> Option<NonZeroU64> {
+        self.max_rate.and_then(NonZeroU64::new)
     }
 
     /// Refuses a content or a host that does not exist, even if there is nothing to recover.
@@ -131,7 +173,7 @@ impl Recover {
             && state.shards.iter().all(|known| known.shard.0 != shard)
         {
             let cause = format!("there is no content {shard}; `outrigger state` lists them");
-            return Err(Error::Option { option: "--content", cause });
+            return Err(Error::option("--content", cause));
         }
 
         let mut known: Vec<_> = state.hosts.iter().map(|member| member.host.name.clone()).collect();
@@ -140,11 +182,12 @@ impl Recover {
         }
 
         match self.onto.iter().find(|host| !known.contains(host)) {
-            Some(unknown) => Err(plan::no_host(unknown)),
+            Some(unknown) => Err(plan::unknown_host(unknown)),
             None => Ok(()),
         }
     }
 
+    /// Switches each shard back to its preferred primary, provided that this is in sync.
     async fn rebalance(&self, state: ClusterState) -> Result<Verdict, Error> {
         let pairs = data_pairs(&state);
         let switched: Vec<_> = pairs.iter().filter(|pair| pair.roles_are_switched()).collect();
@@ -155,12 +198,12 @@ impl Recover {
 
         let mut plan = Page::default();
         for pair in &switched {
-            let way = if pair.is_synchronized() {
+            let effect = if pair.is_synchronized() {
                 "switches back to its preferred primary"
             } else {
                 "stays as it is: not in sync"
             };
-            plan.line(format!("content {}: {way}", pair.shard));
+            plan.line(format!("content {}: {effect}", pair.shard));
         }
 
         self.confirm.plan(&plan, &self.client, "Rebalance these segments?").await?;
@@ -175,9 +218,9 @@ mod tests {
 
     #[test]
     fn a_rate_has_a_unit_and_a_range() {
-        assert_eq!(parse_rate("32k"), Ok(32 << 10));
-        assert_eq!(parse_rate("10M"), Ok(10 << 20));
-        assert_eq!(parse_rate("65536"), Ok(65_536));
+        assert_eq!(parse_rate("32k").unwrap(), 32 << 10);
+        assert_eq!(parse_rate("10M").unwrap(), 10 << 20);
+        assert_eq!(parse_rate("65536").unwrap(), 65_536);
         for wrong in ["31k", "1025M", "fast", "", "M", "99999999999999999999M"] {
             assert!(parse_rate(wrong).is_err(), "{wrong}");
         }

@@ -5,7 +5,7 @@ use outrigger_cluster::internals::{Host, InstanceInventory, ProcessState};
 use crate::Error;
 use crate::cli::admin_client::AdminClient;
 use crate::cli::page::{Cell, Label, Page, Row};
-use crate::launcher::host_survey::HostSurvey;
+use crate::launcher::host_survey::{HostSurvey, SurveyedHost};
 
 const PROCESSES: &[Label] =
     &[("Host", "host"), ("Dbid", "dbid"), ("Content", "content"), ("Process", "process")];
@@ -25,7 +25,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
     };
 
     let mut rows = Vec::new();
-    for (host, instances) in &survey.hosts {
+    for SurveyedHost { host, instances } in &survey.hosts {
         match instances {
             Some(instances) => rows.extend(instances.iter().map(|instance| row(host, instance))),
             None => rows.push(silent_agent_row(host)),
