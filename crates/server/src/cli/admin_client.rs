@@ -1,11 +1,18 @@
-//! The client behind the administrator's commands: common options, requests to the coordinator, and
-//! confirmations.
+//! What the administrator's commands share: their common options, requests to the coordinator, dry
+//! runs and confirmations.
 //!
-//! A refusal becomes an error with its original text.
+//! [`AdminClient`] is a group of options for clap, which finds the cluster and loads the
+//! certificate while the command line is parsed. A refusal of the coordinator becomes an error with
+//! its original text.
+//!
+//! A dry run prints its plan and returns [`Error::DryRun`], which ends the command with success. So
+//! a command needs no branch for it: nothing after the `?` of [`Confirm::plan`] or [`DryRun::stop`]
+//! runs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches, arg};
 use outrigger_cluster::internals::admin::{Answer, ClusterState, Diagnostics, Request, Task};
@@ -56,20 +63,21 @@ impl Timeouts {
 ///
 /// # Errors
 /// The text is no number in this range.
-pub fn parse_seconds(text: &str) -> Result<Duration, String> {
+pub fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     match text.parse() {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("0.1 to 3600".to_owned()),
+        _ => bail!("0.1 to 3600"),
     }
 }
 
 /// Options and requests of every command that talks to a coordinator.
 #[derive(Clone, Debug)]
 pub(super) struct AdminClient {
+    /// Where the cluster is.
     pub(super) address: Context,
     pub(super) timeouts: Timeouts,
     pub(super) json: bool,
-    /// The caller keeps to the cluster that answered first.
+    /// Once one cluster has answered, this talks to no other.
     pub(super) cluster: Caller,
     dry_run: DryRun,
 }
@@ -98,10 +106,10 @@ impl std::ops::Deref for Caller {
 
 impl FromArgMatches for AdminClient {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let invalid = |error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n"));
-        let address = ClusterOptions::from_arg_matches(matches)?.resolve().map_err(invalid)?;
+        let address =
+            ClusterOptions::from_arg_matches(matches)?.resolve().map_err(invalid_value)?;
         Ok(Self {
-            cluster: Caller::load(address.tls.as_deref()).map_err(invalid)?,
+            cluster: Caller::load(address.tls.as_deref()).map_err(invalid_value)?,
             address,
             timeouts: Timeouts::from_arg_matches(matches)?,
             json: matches.get_flag("json"),
@@ -112,6 +120,10 @@ impl FromArgMatches for AdminClient {
     fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
         Ok(())
     }
+}
+
+fn invalid_value(error: Error) -> clap::Error {
+    clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n"))
 }
 
 impl Args for AdminClient {
@@ -136,13 +148,8 @@ impl AdminClient {
     }
 
     async fn send(&self, request: &Request) -> Result<Answer, Error> {
-        Ok(ask_coordinator(
-            &self.cluster,
-            &self.address.coordinator,
-            request,
-            self.timeouts.response(),
-        )
-        .await?)
+        let max_wait = self.timeouts.response();
+        Ok(ask_coordinator(&self.cluster, &self.address.coordinator, request, max_wait).await?)
     }
 
     /// Returns the name for a plan. The coordinator is asked, because an address may lead to
@@ -183,7 +190,7 @@ impl AdminClient {
         }
     }
 
-    /// Returns since when something is wrong, and why; nothing if the coordinator does not tell.
+    /// Returns the causes and times of the present faults; `None` if the coordinator does not tell.
     pub(super) async fn diagnostics(&self) -> Option<Diagnostics> {
         match self.ask(&Request::Diagnostics).await {
             Ok(Answer::Diagnostics(diagnostics)) => Some(diagnostics),
@@ -221,7 +228,7 @@ impl AdminClient {
         Ok(task)
     }
 
-    /// Prints what was done, and what keeps it from being a success.
+    /// Prints what was done. Any warning makes the exit code 1.
     pub(super) fn print_outcome(&self, text: &str, warnings: &[String]) -> Result<Verdict, Error> {
         print_answer(self.json, &json!({ "done": text, "warnings": warnings }), text)?;
         for warning in warnings {
@@ -364,7 +371,7 @@ impl Confirm {
         if confirm(question)? {
             Ok(())
         } else {
-            Err(Error::Partial("not confirmed; nothing was changed".to_owned()))
+            Err(Error::partial("not confirmed; nothing was changed"))
         }
     }
 }

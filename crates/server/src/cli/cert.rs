@@ -1,4 +1,5 @@
-//! `outrigger cert`.
+//! `outrigger cert`: a small certificate authority in a directory, which signs and revokes the
+//! certificates of hosts, administrators and clients.
 
 use std::path::PathBuf;
 
@@ -53,55 +54,72 @@ pub(super) struct Cert {
 
 impl Cert {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let mut hosts = self.host;
+        let subjects = self.subjects()?;
+        let revocations = self.revoke.iter().map(|party| format!("revoke {party}"));
+        let signatures = subjects.iter().map(|subject| format!("sign {}", subject.directory()));
+        let steps: Vec<_> = revocations.chain(signatures).collect();
+        self.dry_run.stop_for(NO_CLUSTER, &steps.join("; "), self.json)?;
+
+        // ORDER: revocations come first, so that one command can replace a party's certificate.
+        let authority = CertificateAuthority::open(&self.dir)?;
+        for party in &self.revoke {
+            self.revoke(&authority, party)?;
+        }
+        for subject in &subjects {
+            self.sign(&authority, subject)?;
+        }
+        Ok(Verdict::Good)
+    }
+
+    /// Returns everyone who gets a certificate.
+    fn subjects(&self) -> Result<Vec<Subject>, Error> {
+        let mut hosts = self.host.clone();
         if let Some(file) = &self.cluster {
             let cluster: ClusterConfig = read_config(file)?;
             hosts.extend(cluster.hosts.iter().map(|host| host.name().to_owned()));
         }
 
-        let suffix = &self.group.map_or_else(String::new, |group| format!("@{group}"));
-        let named = |kind: fn(String) -> Subject, names: Vec<String>| {
-            names.into_iter().map(move |name| kind(name + suffix))
+        let mut subjects = Vec::new();
+        subjects.extend(hosts.iter().map(|name| Subject::Host(self.qualified(name))));
+        subjects.extend(self.operator.iter().map(|name| Subject::Operator(self.qualified(name))));
+        subjects.extend(self.client.iter().map(|name| Subject::Client(self.qualified(name))));
+        subjects.extend(self.reader.iter().map(|name| Subject::Reader(self.qualified(name))));
+        Ok(subjects)
+    }
+
+    fn qualified(&self, name: &str) -> String {
+        match &self.group {
+            Some(group) => format!("{name}@{group}"),
+            None => name.to_owned(),
+        }
+    }
+
+    fn revoke(&self, authority: &CertificateAuthority, party: &str) -> Result<(), Error> {
+        if !authority.revoke(party)? {
+            return Err(Error::path(
+                party,
+                "has no certificate from this authority",
+                "give the name of its directory, such as host-NAME or client-NAME",
+            ));
+        }
+
+        let text = format!(
+            "revoked: {party}. Copy revoked.pem into the certificate directory of every host; it \
+             takes effect within a second"
+        );
+        print_answer(self.json, &json!({ "revoked": party }), &text)
+    }
+
+    fn sign(&self, authority: &CertificateAuthority, subject: &Subject) -> Result<(), Error> {
+        let directory = authority.sign(subject, self.days)?.display().to_string();
+        let usage = match subject {
+            Subject::Host(_) => "tls = \"...\" of its agent or node",
+            _ => "--tls",
         };
-        let all = named(Subject::Host, hosts)
-            .chain(named(Subject::Operator, self.operator))
-            .chain(named(Subject::Client, self.client))
-            .chain(named(Subject::Reader, self.reader));
-
-        let revoked = self.revoke.iter().map(|party| format!("revoke {party}"));
-        let steps = revoked.chain(all.clone().map(|party| format!("sign {}", party.directory())));
-        self.dry_run.stop_for(NO_CLUSTER, &Vec::from_iter(steps).join("; "), self.json)?;
-
-        let authority = CertificateAuthority::open(&self.dir)?;
-        for party in &self.revoke {
-            if !authority.revoke(party)? {
-                return Err(Error::path(
-                    party,
-                    "has no certificate from this authority",
-                    "give the name of its directory, such as host-NAME or client-NAME",
-                ));
-            }
-
-            let text = format!(
-                "revoked: {party}. Copy revoked.pem into the certificate directory of every host; \
-                 it takes effect within a second"
-            );
-            print_answer(self.json, &json!({ "revoked": party }), &text)?;
-        }
-
-        for party in all {
-            let directory = authority.sign(&party, self.days)?;
-            let use_it = if matches!(party, Subject::Host(_)) {
-                "tls = \"...\" of its agent or node"
-            } else {
-                "--tls"
-            };
-
-            let directory = directory.display().to_string();
-            let text = format!("{directory}: for {use_it}");
-            print_answer(self.json, &json!({ "signed": directory }), &text)?;
-        }
-
-        Ok(Verdict::Good)
+        print_answer(
+            self.json,
+            &json!({ "signed": directory }),
+            &format!("{directory}: for {usage}"),
+        )
     }
 }

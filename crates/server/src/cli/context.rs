@@ -1,12 +1,20 @@
 //! Which cluster a command means, and `outrigger context`, which saves that under a name.
 //!
-//! Each context is a file of its own, so that commands for different clusters never write the same
-//! one.
+//! The cluster is the first of these that exists:
+//!
+//! 1. The file or context that `--cluster` or `OUTRIGGER_CLUSTER` names.
+//! 2. The bare addresses of `--coordinator` or `OUTRIGGER_COORDINATOR`.
+//! 3. The current context.
+//! 4. [`DEFAULT_COORDINATOR`].
+//!
+//! `--coordinator`, `--agent` and `--tls` then override single parts. Each context is a file of its
+//! own, so that commands for different clusters never write the same one.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use anyhow::bail;
 use clap::{Args, Subcommand};
 use outrigger_cluster::Locator;
 use outrigger_cluster::internals::admin::ClusterState;
@@ -24,6 +32,7 @@ use crate::{Error, Verdict};
 
 /// The file that holds the name of the current context.
 const CURRENT: &str = "current";
+const DEFAULT_COORDINATOR: &str = "127.0.0.1:7000";
 const COLUMNS: &[Label] =
     &[("Context", "name"), ("Current", "current"), ("Coordinator and standby", "addresses")];
 
@@ -77,22 +86,16 @@ impl ClusterOptions {
 
     /// Finds the cluster that the options, the environment or the current context name.
     pub(super) fn resolve(self) -> Result<Context, Error> {
-        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let mut inherited = variable("OUTRIGGER_COORDINATOR");
         let mut context = match self.cluster.or(variable("OUTRIGGER_CLUSTER").map(PathBuf::from)) {
             Some(named) => {
                 let context = Context::named(&named)?;
                 // During a drill the variable may still name production.
-                inherited = inherited.filter(|list| context.has_any(list));
+                inherited = inherited.filter(|list| context.shares_address_with(list));
                 context
             }
             None if self.coordinator.is_some() || inherited.is_some() => Context::default(),
-            None => {
-                let name = current().filter(|name| path_of(name).exists());
-                let saved = name.map(|name| Context::load(&name)).transpose()?;
-                let local = Context { coordinator: "127.0.0.1:7000".into(), ..Context::default() };
-                saved.filter(Context::is_usable).unwrap_or(local)
-            }
+            None => Context::current_or_default()?,
         };
 
         if let Some(addresses) = self.coordinator.or(inherited) {
@@ -109,6 +112,19 @@ impl ClusterOptions {
 }
 
 impl Context {
+    fn current_or_default() -> Result<Self, Error> {
+        if let Some(name) = current()
+            && path_of(&name).exists()
+        {
+            let saved = Self::load(&name)?;
+            if saved.is_usable() {
+                return Ok(saved);
+            }
+        }
+        Ok(Self { coordinator: DEFAULT_COORDINATOR.to_owned(), ..Self::default() })
+    }
+
+    /// Reads the cluster file at this path, or else the context of this name.
     fn named(named: &Path) -> Result<Self, Error> {
         let name = named.to_string_lossy();
         if !named.is_file() && parse_name(&name).is_ok() {
@@ -126,17 +142,20 @@ impl Context {
         Self::load(&self.free_name()).ok().filter(Self::is_usable)?.tls
     }
 
-    fn has_any(&self, addresses: &str) -> bool {
+    fn shares_address_with(&self, addresses: &str) -> bool {
         addresses.split(',').any(|address| self.coordinator.split(',').any(|own| own == address))
     }
 
     /// Returns the first of NAME, NAME-2 and so on that is not another cluster's context.
     pub(super) fn free_name(&self) -> String {
-        let is_own =
-            |name: &str| Self::load(name).is_ok_and(|saved| saved.has_any(&self.coordinator));
         let numbered = (2..u32::MAX).map(|number| format!("{}-{number}", self.name));
         let mut names = std::iter::once(self.name.clone()).chain(numbered);
-        names.find(|name| !path_of(name).exists() || is_own(name)).unwrap_or_default()
+        names.find(|name| !path_of(name).exists() || self.is_saved_as(name)).unwrap_or_default()
+    }
+
+    /// Returns whether the context of this name is one of the same cluster.
+    fn is_saved_as(&self, name: &str) -> bool {
+        Self::load(name).is_ok_and(|saved| saved.shares_address_with(&self.coordinator))
     }
 
     pub(super) fn from_file(path: &Path) -> Result<Self, Error> {
@@ -157,6 +176,8 @@ impl Context {
         let catalog = state.shards.iter().find(|shard| shard.shard == CATALOG);
         let mut rows: Vec<_> =
             state.instances.iter().filter(|instance| instance.row.shard == CATALOG).collect();
+
+        // The coordinator comes before the standby, because the addresses are tried in order.
         rows.sort_by_key(|instance| {
             catalog.is_none_or(|shard| shard.primary != instance.row.instance)
         });
@@ -186,14 +207,17 @@ impl Context {
 
     /// Returns the hosts whose agents can be asked without a coordinator.
     pub(super) fn agents(&self) -> Vec<Host> {
-        let host = |(name, agent_addresses)| Host { name, agent_addresses, ..Host::default() };
-        self.agents.clone().into_iter().map(host).collect()
+        let agents = self.agents.clone().into_iter();
+        agents
+            .map(|(name, agent_addresses)| Host { name, agent_addresses, ..Host::default() })
+            .collect()
     }
 
     /// Returns the hosts of the cluster file, for a command that needs one.
     pub(super) fn hosts_of_file(&self) -> Result<Vec<Host>, Error> {
-        let cause = "this needs the cluster file".to_owned();
-        let file = self.file.as_ref().ok_or(Error::Option { option: "--cluster", cause })?;
+        let Some(file) = &self.file else {
+            return Err(Error::option("--cluster", "this needs the cluster file"));
+        };
         Ok(hosts_from_file(file)?.1.into_iter().map(|(_, row)| row).collect())
     }
 
@@ -214,7 +238,8 @@ impl Context {
         Ok(Self { saved_as: Some(name.to_owned()), ..context })
     }
 
-    /// Checks a context that nobody has asked for, and whose certificate must not fail a command.
+    /// Warns and returns `false` if the certificate is gone. A context that the user has not named
+    /// must not fail a command for that reason.
     fn is_usable(&self) -> bool {
         let Some(dir) = &self.tls else { return true };
         if dir.exists() {
@@ -250,6 +275,11 @@ impl Context {
     }
 }
 
+/// Reads an environment variable. An empty one counts as not set.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
 fn directory() -> PathBuf {
     let config_home = match env::var_os("XDG_CONFIG_HOME") {
         Some(dir) if !dir.is_empty() => PathBuf::from(dir),
@@ -266,6 +296,7 @@ fn current() -> Option<String> {
     fs::read_to_string(directory().join(CURRENT)).ok().map(|name| name.trim().to_owned())
 }
 
+/// Replaces a file atomically, because other commands may be reading it.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     let new = path.with_extension(std::process::id().to_string());
     fs::create_dir_all(directory())
@@ -274,9 +305,9 @@ fn write(path: &Path, text: &str) -> Result<(), Error> {
         .map_err(|cause| Error::file("cannot be written", path, cause))
 }
 
-fn parse_name(name: &str) -> Result<String, &'static str> {
+fn parse_name(name: &str) -> anyhow::Result<String> {
     if !outrigger_net::internals::is_valid_name(name) {
-        return Err("use letters, digits, '.', '_' and '-'");
+        bail!("use letters, digits, '.', '_' and '-'");
     }
     Ok(name.to_owned())
 }
@@ -312,34 +343,35 @@ struct Named {
 
 impl Contexts {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let Self { verb, dry_run, client } = self;
-        let (name, context) = match &verb {
-            Verb::List => {
-                list().print(client.json)?;
-                return Ok(Verdict::Good);
-            }
+        match &self.verb {
+            Verb::List => list().print(self.client.json)?,
             Verb::Save(Named { name }) => {
-                let state = build_runtime()?.block_on(client.state())?;
-                (name, client.address.with_state(&state))
+                let state = build_runtime()?.block_on(self.client.state())?;
+                self.make_current(name, self.client.address.with_state(&state))?;
             }
-            Verb::Use(Named { name }) | Verb::Delete(Named { name }) => {
-                (name, Context::load(name)?)
-            }
-        };
-
-        if matches!(verb, Verb::Delete(_)) {
-            dry_run.stop_for(&context.name, &format!("forget context {name}"), client.json)?;
-            let path = path_of(name);
-            fs::remove_file(&path)
-                .map_err(|cause| Error::file("cannot be removed", &path, cause))?;
-            client.print_done(&format!("context {name} is deleted"))?;
-        } else {
-            let plan = format!("make context {name} current");
-            dry_run.stop_for(&context.name, &plan, client.json)?;
-            client.print_done(&context.make_current(name)?)?;
+            Verb::Use(Named { name }) => self.make_current(name, Context::load(name)?)?,
+            Verb::Delete(Named { name }) => self.delete(name)?,
         }
-
         Ok(Verdict::Good)
+    }
+
+    fn make_current(&self, name: &str, context: Context) -> Result<(), Error> {
+        let plan = format!("make context {name} current");
+        self.dry_run.stop_for(&context.name, &plan, self.client.json)?;
+        self.client.print_done(&context.make_current(name)?)
+    }
+
+    fn delete(&self, name: &str) -> Result<(), Error> {
+        let context = Context::load(name)?;
+        self.dry_run.stop_for(
+            &context.name,
+            &format!("forget context {name}"),
+            self.client.json,
+        )?;
+
+        let path = path_of(name);
+        fs::remove_file(&path).map_err(|cause| Error::file("cannot be removed", &path, cause))?;
+        self.client.print_done(&format!("context {name} is deleted"))
     }
 }
 

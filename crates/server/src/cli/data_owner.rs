@@ -1,7 +1,7 @@
-//! Commands of root on the data of a service that runs as another user.
+//! Drops root's privileges before a command touches the data of a service that runs as another user.
 //!
-//! What root writes there, the service could not read. And the service's user can redirect those
-//! writes with a symbolic link. So the command goes on as that user.
+//! The service could not read what root writes there, and its user could redirect root's writes
+//! with a symbolic link. So the command executes itself again as that user.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -42,19 +42,26 @@ pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
 
     // With a trailing slash, the name of a link would stand for its target.
     let dir = dir.components().as_path();
-    let links = dir.ancestors().filter_map(|path| {
-        let entry = path.symlink_metadata().ok()?;
-        if entry.is_symlink() && entry.uid() != 0 { Some((entry, path)) } else { None }
-    });
-    let nearest = || dir.ancestors().find_map(|path| Some((path.metadata().ok()?, path)));
-
-    match links.last().or_else(nearest) {
+    match outermost_user_link(dir).or_else(|| nearest_existing(dir)) {
         Some((owner, path)) => run_again_as(&owner, path),
         None => Ok(()),
     }
 }
 
-/// Returns `Ok` if this process need not change its user, and otherwise only with an error.
+/// Returns the first symbolic link on the way to `dir` that does not belong to root.
+fn outermost_user_link(dir: &Path) -> Option<(Metadata, &Path)> {
+    dir.ancestors()
+        .filter_map(|path| Some((path.symlink_metadata().ok()?, path)))
+        .filter(|(entry, _)| entry.is_symlink() && entry.uid() != 0)
+        .last()
+}
+
+fn nearest_existing(dir: &Path) -> Option<(Metadata, &Path)> {
+    dir.ancestors().find_map(|path| Some((path.metadata().ok()?, path)))
+}
+
+/// Replaces this process with one of the owner's. So it returns only if that is unnecessary, or
+/// has failed.
 fn run_again_as(owner: &Metadata, path: &Path) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() || owner.uid() == 0 || is_child_of_agent() {
         return Ok(());

@@ -1,8 +1,8 @@
 //! `outrigger expand`: adds hosts with their primaries and mirrors.
 //!
 //! The plan is shown before anything is changed, and existing hosts stay as they are. The
-//! coordinator then moves rows to the new shards, whether the command waits or not. Those of an
-//! embedder's program stay empty.
+//! coordinator then moves rows to the new shards, whether the command waits or not. With an
+//! embedder's program the new shards stay empty, because only that program can move its data.
 
 use std::path::PathBuf;
 
@@ -54,35 +54,19 @@ impl Expand {
         before.directories = requested.directories;
         let (planned, hosts): (Vec<HostSpec>, Vec<_>) = listed.into_iter().unzip();
         let hosts = new_hosts(&state, hosts);
-        let fresh: Vec<_> =
+        let added_hosts: Vec<_> =
             planned.into_iter().filter(|host| before.host(&host.name).is_none()).collect();
-        if fresh.is_empty() {
-            let file = self.file.display();
-            let plan = format!("wait for rows that still move; {file} has no new host");
-            self.confirm.dry_run.stop(client, [plan]).await?;
-
-            let report = self.submit(ClusterSpec::default()).await?;
-            let done = format!("{file} has no new host, and no rows are left to move");
-            return report.print(client, &done);
+        if added_hosts.is_empty() {
+            return self.await_earlier_expansion().await;
         }
 
-        let mirroring = if self.spread {
-            Mirroring::Spread
-        } else if before.segments(Role::Mirror).is_empty() {
-            Mirroring::None
-        } else if requested.mirroring == Mirroring::None {
-            // The mirrors were added after the file was written.
-            Mirroring::Group
-        } else {
-            requested.mirroring
-        };
-
-        let after = expand(&before, &fresh, mirroring).map_err(Error::refused)?;
-        let rows = rows(&state, &before, &after)?;
+        let mirroring = self.mirroring(&before, requested.mirroring);
+        let after = expand(&before, &added_hosts, mirroring).map_err(Error::refused)?;
+        let rows = added_rows(&state, &before, &after)?;
         check_data_dirs(client, &state, &hosts, &rows).await?;
 
         let mut plan = Page::default();
-        plan.line(format!("{} new hosts, mirroring {mirroring}", fresh.len()));
+        plan.line(format!("{} new hosts, mirroring {mirroring}", added_hosts.len()));
         add_instances(&mut plan, &rows);
         if state.has_embedders_program() {
             plan.remark("notes", NO_DATA_MOVES);
@@ -100,6 +84,30 @@ impl Expand {
         report.print(client, "the rows are distributed over all contents")
     }
 
+    /// Without a new host, the command was repeated, and only waits for the rows that still move.
+    async fn await_earlier_expansion(&self) -> Result<Verdict, Error> {
+        let file = self.file.display();
+        let plan = format!("wait for rows that still move; {file} has no new host");
+        self.confirm.dry_run.stop(&self.client, [plan]).await?;
+
+        let report = self.submit(ClusterSpec::default()).await?;
+        report.print(&self.client, &format!("{file} has no new host, and no rows are left to move"))
+    }
+
+    /// Without `--spread`, the new shards get mirrors exactly if the existing ones have them.
+    fn mirroring(&self, before: &Layout, in_file: Mirroring) -> Mirroring {
+        if self.spread {
+            Mirroring::Spread
+        } else if before.segments(Role::Mirror).is_empty() {
+            Mirroring::None
+        } else if in_file == Mirroring::None {
+            // The mirrors were added after the file was written.
+            Mirroring::Group
+        } else {
+            in_file
+        }
+    }
+
     /// Runs the expansion, which is complete once a restore would have its result.
     async fn submit(&self, spec: ClusterSpec) -> Result<Report, Error> {
         let client = &self.client;
@@ -113,7 +121,7 @@ impl Expand {
 }
 
 /// Returns rows for the instances that the new layout adds.
-fn rows(
+fn added_rows(
     state: &ClusterState,
     before: &Layout,
     after: &Layout,

@@ -1,7 +1,15 @@
 //! `outrigger standby activate --lost`: the survivors of a cluster start a new generation.
 //!
-//! [`ClusterRecovery`] decides everything. This module carries its requests, shows its plan, and
-//! waits until the new generation serves.
+//! [`ClusterRecovery`] decides everything, without any I/O. This module carries out the actions
+//! that it returns, and feeds the results back:
+//!
+//! 1. It asks the agents what they hold, and may read the archive. Nothing has changed so far.
+//! 2. It shows the plan, and has the administrator confirm that the lost hosts are off.
+//! 3. It carries the requests that fence the survivors and create the new coordinator.
+//! 4. It gives that coordinator its catalog, and waits until every shard takes writes.
+//!
+//! Two administrators may force a recovery at the same time. The later generation wins, and the
+//! other command says that it was overtaken.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,6 +27,7 @@ use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::Rules;
 use outrigger_replica::internals::generation::Unavailable;
 use outrigger_wal::{ClusterId, DurableMark, Lsn, ShardId};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
@@ -43,63 +52,96 @@ pub(super) async fn run(
     options: ForcedRecoveryOptions,
 ) -> Result<Verdict, Error> {
     if options.agents.is_empty() {
-        let cause = "name at least one agent, or give the cluster file with --cluster".to_owned();
-        return Err(Error::Option { option: "--agent", cause });
+        let cause = "name at least one agent, or give the cluster file with --cluster";
+        return Err(Error::option("--agent", cause));
     }
     check_not_copies(client, &options.agents).await?;
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let seed = u64::try_from(outrigger_node::internals::random()? >> 64).unwrap_or_default();
     let (mut recovery, mut action) = ClusterRecovery::begin(options, now, seed, Rules::all());
+    let mut driver = Driver { client, confirm, confirmed_plan: None, survivors: Vec::new() };
 
-    let mut confirmed: Option<Box<ForcedRecoveryPlan>> = None;
-    let mut survivors = Vec::new();
     loop {
-        let input = match (action, &confirmed) {
-            (ForcedRecoveryAction::AskAgents { hosts, request }, _) => {
-                if matches!(request, AgentRequest::Fence(_)) {
-                    survivors.clone_from(&hosts);
-                }
-                let cluster = confirmed.as_ref().map(|plan| plan.generation.any_generation());
-                ForcedRecoveryInput::Answers(ask_agents(client, cluster, hosts, &request).await)
-            }
-            (ForcedRecoveryAction::ReadArchive(location), _) => ForcedRecoveryInput::Archive(
+        let input = match action {
+            ForcedRecoveryAction::AskAgents { hosts, request } => driver.ask(hosts, &request).await,
+            ForcedRecoveryAction::ReadArchive(location) => ForcedRecoveryInput::Archive(
                 read_archive(location, client.timeouts.response()).await,
             ),
-            (ForcedRecoveryAction::Confirm(plan), _) => {
-                let question = "Are the lost hosts off, and shall the others restart without them?";
-                confirm.plan_for(&plan.name, &plan_page(&plan), client.json, question)?;
-                confirmed = Some(plan);
-                ForcedRecoveryInput::Confirmed
+            ForcedRecoveryAction::Confirm(plan) => driver.confirm_plan(plan)?,
+            ForcedRecoveryAction::Restore { request, outcome } => {
+                return driver.finish(&request, &outcome).await;
             }
-            (ForcedRecoveryAction::Restore { request, outcome }, Some(plan)) => {
-                let coordinator = NewCoordinator::of(client, plan);
-                let finish = async {
-                    coordinator.restore(&request, &outcome).await?;
-                    coordinator.report(plan, &outcome).await
-                };
-                return tokio::select! {
-                    result = finish => result,
-                    error = until_overtaken(client, plan, &survivors) => Err(error),
-                };
-            }
-            (ForcedRecoveryAction::Restore { .. }, None) => unreachable!("no plan was confirmed"),
         };
 
-        let next = recovery.step(input);
-        if let Err(ClusterRecoveryError::NeedsConsent(plan)) = &next {
-            confirm.show(&plan.name, &plan_page(plan), client.json)?;
-        }
-        action = match (next, &confirmed) {
-            (Ok(action), _) => action,
-            (Err(error), None) => {
-                return Err(Error::refused(format!("{error}; nothing was changed")));
-            }
-            (Err(error), Some(plan)) => {
-                check_not_overtaken(client, plan, &survivors).await?;
-                return Err(unfinished(error));
-            }
+        action = match recovery.step(input) {
+            Ok(action) => action,
+            Err(error) => return driver.fail(error).await,
         };
+    }
+}
+
+/// What the command remembers between the steps of the recovery.
+struct Driver<'a> {
+    client: &'a AdminClient,
+    confirm: Confirm,
+    /// No host is changed before there is one.
+    confirmed_plan: Option<Box<ForcedRecoveryPlan>>,
+    /// The hosts that were asked to fence their instances.
+    survivors: Vec<Host>,
+}
+
+impl Driver<'_> {
+    async fn ask(&mut self, hosts: Vec<Host>, request: &AgentRequest) -> ForcedRecoveryInput {
+        if matches!(request, AgentRequest::Fence(_)) {
+            self.survivors.clone_from(&hosts);
+        }
+
+        let cluster = self.confirmed_plan.as_ref().map(|plan| plan.generation.any_generation());
+        ForcedRecoveryInput::Answers(ask_agents(self.client, cluster, hosts, request).await)
+    }
+
+    fn confirm_plan(
+        &mut self,
+        plan: Box<ForcedRecoveryPlan>,
+    ) -> Result<ForcedRecoveryInput, Error> {
+        let question = "Are the lost hosts off, and shall the others restart without them?";
+        self.confirm.plan_for(&plan.name, &plan_page(&plan), self.client.json, question)?;
+        self.confirmed_plan = Some(plan);
+        Ok(ForcedRecoveryInput::Confirmed)
+    }
+
+    /// Gives the new coordinator its catalog, and waits until the generation serves.
+    async fn finish(
+        &self,
+        request: &Request,
+        outcome: &ForcedRecoveryOutcome,
+    ) -> Result<Verdict, Error> {
+        let Some(plan) = &self.confirmed_plan else { unreachable!("no plan was confirmed") };
+        let coordinator = NewCoordinator::of(self.client, plan);
+        let serve = async {
+            coordinator.restore(request, outcome).await?;
+            coordinator.report(plan, outcome).await
+        };
+
+        tokio::select! {
+            result = serve => result,
+            error = until_overtaken(self.client, plan, &self.survivors) => Err(error),
+        }
+    }
+
+    /// Ends the command with an error that says whether the hosts may have been changed.
+    async fn fail(&self, error: ClusterRecoveryError) -> Result<Verdict, Error> {
+        // The administrator must see the loss before consenting to it with another option.
+        if let ClusterRecoveryError::NeedsConsent(plan) = &error {
+            self.confirm.show(&plan.name, &plan_page(plan), self.client.json)?;
+        }
+
+        let Some(plan) = &self.confirmed_plan else {
+            return Err(Error::refused(format!("{error}; nothing was changed")));
+        };
+        check_not_overtaken(self.client, plan, &self.survivors).await?;
+        Err(unfinished(error))
     }
 }
 
@@ -154,28 +196,33 @@ async fn read_archive(
         Err(_) => return Err(Unavailable::new(format!("no answer within {max_wait:?}"))),
     };
 
-    let describe = |ShardSummary { shard, generation, end, .. }| {
-        let end = DurableMark { epoch: end.epoch, lsn: Lsn(end.lsn) };
-        let point = inventory.latest_time_of(shard)?;
-        let layout = inventory.layout_at(point).map(Layout::fingerprint);
-        Some((ShardId(shard), ArchivedContent { generation, end, point, layout }))
-    };
-    Ok(inventory.shards().filter_map(describe).collect())
+    Ok(inventory.shards().filter_map(|shard| archived_content(&inventory, shard)).collect())
+}
+
+/// Describes how far the archive has a shard; `None` if no moment of it can be restored.
+fn archived_content(
+    inventory: &Inventory,
+    ShardSummary { shard, generation, end, .. }: ShardSummary,
+) -> Option<(ShardId, ArchivedContent)> {
+    let end = DurableMark { epoch: end.epoch, lsn: Lsn(end.lsn) };
+    let point = inventory.latest_time_of(shard)?;
+    let layout = inventory.layout_at(point).map(Layout::fingerprint);
+    Some((ShardId(shard), ArchivedContent { generation, end, point, layout }))
 }
 
 /// Refuses the agents of a copied machine, whose backup lists the hosts of its original.
 async fn check_not_copies(client: &AdminClient, hosts: &[Host]) -> Result<(), Error> {
-    let describe = |host: &Host| {
+    let mut asked = JoinSet::new();
+    for host in hosts {
         let agent = agent_of(&client.cluster.for_cluster(ClusterId::default()), host);
         let name = host.name.clone();
-        async move {
+        asked.spawn(async move {
             let request = MachineRequest::Describe { resolve: None };
             let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
             Some(format!("the agent of {name}: {}", report.quarantine_reason?))
-        }
-    };
+        });
+    }
 
-    let asked: tokio::task::JoinSet<_> = hosts.iter().map(describe).collect();
     match asked.join_all().await.into_iter().flatten().next() {
         Some(reason) => Err(Error::refused(reason)),
         None => Ok(()),
@@ -197,14 +244,16 @@ async fn ask_agents(
     };
     let _progress = WaitProgress::new("stopping the survivors", is_fence && !client.json);
 
-    let ask = |host: &Host| {
+    let mut tasks = Vec::new();
+    for host in &hosts {
         let agent = agent_of(&client.cluster.for_cluster(cluster.unwrap_or_default()), host);
         let request = request.clone();
-        tokio::spawn(async move { ask_agent(&agent, &request, max_wait).await })
-    };
+        tasks.push(tokio::spawn(async move { ask_agent(&agent, &request, max_wait).await }));
+    }
 
+    // The answers must be in the order of the hosts.
     let mut answers = Vec::new();
-    for asked in hosts.iter().map(ask).collect::<Vec<_>>() {
+    for asked in tasks {
         answers.push(match asked.await {
             Ok(answer) => answer.map_err(|error| Unavailable::new(error.cause())),
             Err(error) => Err(Unavailable::new(error)),
@@ -213,6 +262,7 @@ async fn ask_agents(
     answers
 }
 
+/// Returns the error for a failure after the survivors may have been stopped.
 fn unfinished(cause: impl std::fmt::Display) -> Error {
     Error::Partial(format!("{cause}; the cluster may be down until this command has succeeded"))
 }
@@ -220,6 +270,7 @@ fn unfinished(cause: impl std::fmt::Display) -> Error {
 /// The coordinator of the new generation.
 struct NewCoordinator<'a> {
     client: &'a AdminClient,
+    /// Talks only to processes of the new generation.
     generation: RpcClient,
     row: &'a Instance,
 }
@@ -236,14 +287,14 @@ impl<'a> NewCoordinator<'a> {
             .await
     }
 
-    /// Gives it its catalog as soon as it serves.
+    /// Sends the catalog to the coordinator, as soon as that answers.
     async fn restore(
         &self,
         request: &Request,
         outcome: &ForcedRecoveryOutcome,
     ) -> Result<(), Error> {
         let _progress = WaitProgress::new("waiting for the coordinator", !self.client.json);
-        let until = Instant::now() + self.client.timeouts.stall();
+        let deadline = Instant::now() + self.client.timeouts.stall();
         loop {
             // The answer to an earlier attempt may have been lost.
             let answer = match self.ask(&Request::State).await {
@@ -255,7 +306,7 @@ impl<'a> NewCoordinator<'a> {
             match answer {
                 Ok(Answer::Done { .. }) => return Ok(()),
                 Ok(answer) => return Err(unfinished(answer_error(answer))),
-                Err(error) if Instant::now() >= until => {
+                Err(error) if Instant::now() >= deadline => {
                     let reason = self.exit_reason(outcome).await;
                     return Err(unfinished(reason.unwrap_or_else(|| error.to_string())));
                 }
@@ -264,6 +315,7 @@ impl<'a> NewCoordinator<'a> {
         }
     }
 
+    /// Asks the agent why the coordinator has exited, which says more than a refused connection.
     async fn exit_reason(&self, outcome: &ForcedRecoveryOutcome) -> Option<String> {
         let agent = agent_of(&self.generation, outcome.catalog.hosts.get(&self.row.host)?);
         let request = AgentRequest::Watch { known_revision: None };
@@ -317,7 +369,7 @@ impl<'a> NewCoordinator<'a> {
     }
 
     async fn await_service(&self) -> Result<ClusterState, Error> {
-        let until = Instant::now() + self.client.timeouts.stall();
+        let deadline = Instant::now() + self.client.timeouts.stall();
         loop {
             if let Ok(Answer::State(state)) = self.ask(&Request::State).await
                 && data_pairs(&state).iter().all(|pair| pair.takes_writes())
@@ -325,10 +377,10 @@ impl<'a> NewCoordinator<'a> {
                 return Ok(state);
             }
 
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 let text = "the generation has started, but not all contents serve yet; see \
                             `outrigger state -e`";
-                return Err(Error::Partial(text.to_owned()));
+                return Err(Error::partial(text));
             }
             sleep(POLL_INTERVAL).await;
         }

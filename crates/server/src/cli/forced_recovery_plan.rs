@@ -45,6 +45,7 @@ pub(super) fn plan_page(plan: &ForcedRecoveryPlan) -> Page {
     page
 }
 
+/// Adds a table of the shards that have lost a replica, with what that may cost.
 pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str) {
     if plan.at_risk.is_empty() {
         page.line("no commit is lost");
@@ -73,16 +74,16 @@ pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str)
 
 fn risk_row(shard: ShardId, risk: &ContentRisk) -> Row {
     let (survivor, since) = match risk.survivor {
-        Survivor::InSync => ("in sync at the last record", Cell::Missing("-")),
+        Survivor::InSync => ("in sync at the last record", Cell::DASH),
         Survivor::OutOfSync { since: Some(since) } => ("out of sync", utc(since).into()),
         Survivor::OutOfSync { since: None } => ("out of sync", Cell::Missing("unknown")),
-        Survivor::Unknown => ("unknown", Cell::Missing("-")),
-        Survivor::None => ("none", Cell::Missing("-")),
+        Survivor::Unknown => ("unknown", Cell::DASH),
+        Survivor::None => ("none", Cell::DASH),
     };
     let (archive, point) = match risk.archive {
-        ArchiveLead::NotArchived => ("none", Cell::Missing("-")),
-        ArchiveLead::Unknown => ("unknown", Cell::Missing("-")),
-        ArchiveLead::NoMore => ("has no more", Cell::Missing("-")),
+        ArchiveLead::NotArchived => ("none", Cell::DASH),
+        ArchiveLead::Unknown => ("unknown", Cell::DASH),
+        ArchiveLead::NoMore => ("has no more", Cell::DASH),
         ArchiveLead::More { point } => ("has more", point.to_string().into()),
     };
 
@@ -93,6 +94,7 @@ fn risk_row(shard: ShardId, risk: &ContentRisk) -> Row {
         .bad_if(risk.is_stale() || risk.survivor == Survivor::None)
 }
 
+/// Names the shards that begin empty, and says how to get their rows back.
 pub(super) fn add_refill(page: &mut Page, plan: &ForcedRecoveryPlan) {
     if plan.empty_replicas.is_empty() {
         return;
@@ -121,14 +123,7 @@ pub(super) fn add_refill(page: &mut Page, plan: &ForcedRecoveryPlan) {
 }
 
 fn add_refill_commands(page: &mut Page, plan: &ForcedRecoveryPlan, source: &str) {
-    let mut points = BTreeMap::new();
-    for (shard, risk) in plan.at_risk.iter().filter(|(_, risk)| risk.survivor == Survivor::None) {
-        match risk.archive {
-            ArchiveLead::More { point } => points.insert(shard, Some(point)),
-            ArchiveLead::NotArchived if !plan.may_have_moved_rows => continue,
-            _ => points.insert(shard, None),
-        };
-    }
+    let points = refill_points(plan);
     let Some(&earliest) = points.values().min() else { return };
 
     if earliest.is_none() {
@@ -136,35 +131,55 @@ fn add_refill_commands(page: &mut Page, plan: &ForcedRecoveryPlan, source: &str)
             "TIME is the last moment before the loss that `outrigger backup list {source}` shows"
         ));
     }
-    let export = |point: Option<Time>| {
-        let point = point.map_or("TIME".to_owned(), |point| point.to_string());
-        format!("outrigger backup export {source} --to {point}")
-    };
 
     // The buckets that have moved last are archived under their previous owners.
     if plan.may_have_moved_rows {
         page.line(
             "rows may have moved since that point, so refill all missing keys, also deleted ones:",
         );
-        page.remark("refill", format!("{} --nearest --json > archived.json", export(earliest)));
+        let export = export_command(source, earliest);
+        page.remark("refill", format!("{export} --nearest --json > archived.json"));
         page.remark("refill", LOAD_MISSING);
         return;
     }
 
     page.line("to refill:");
     for (shard, point) in points {
-        page.remark("refill", format!("{} --content {shard} > content-{shard}.tsv", export(point)));
+        let export = export_command(source, point);
+        page.remark("refill", format!("{export} --content {shard} > content-{shard}.tsv"));
         page.remark("refill", format!("outrigger kv load content-{shard}.tsv"));
     }
 }
 
+/// Returns the shards that begin empty and may have rows in the archive, each with the latest time
+/// that can be restored, if that is known.
+fn refill_points(plan: &ForcedRecoveryPlan) -> BTreeMap<ShardId, Option<Time>> {
+    let mut points = BTreeMap::new();
+    for (&shard, risk) in plan.at_risk.iter().filter(|(_, risk)| risk.survivor == Survivor::None) {
+        let point = match risk.archive {
+            ArchiveLead::More { point } => Some(point),
+            ArchiveLead::NotArchived if !plan.may_have_moved_rows => continue,
+            _ => None,
+        };
+        points.insert(shard, point);
+    }
+    points
+}
+
+fn export_command(source: &str, point: Option<Time>) -> String {
+    let point = point.map_or("TIME".to_owned(), |point| point.to_string());
+    format!("outrigger backup export {source} --to {point}")
+}
+
 /// Returns the options that open an archive, quoted for a shell.
 fn source_options(Location { url, key_file }: &Location) -> String {
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let from = format!("--from {}", shell_quoted(url));
     match key_file {
-        Some(file) => {
-            format!("--from {} --key-file {}", quoted(url), quoted(&file.to_string_lossy()))
-        }
-        None => format!("--from {}", quoted(url)),
+        Some(file) => format!("{from} --key-file {}", shell_quoted(&file.to_string_lossy())),
+        None => from,
     }
+}
+
+fn shell_quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -1,7 +1,11 @@
-//! `outrigger kv`.
+//! `outrigger kv`: reads and writes rows, as an ordinary client of the key-value store.
+//!
+//! Requests follow the coordinator's routes, unless `--direct` names one shard. `load` is in
+//! [`crate::load`], and `serve` in [`crate::gateway`].
 
 use std::path::PathBuf;
 
+use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use outrigger_cluster::internals::Signals;
@@ -151,127 +155,54 @@ impl From<SyncArg> for SyncLevel {
     }
 }
 
-fn parse_rate(text: &str) -> Result<f64, String> {
+fn parse_rate(text: &str) -> anyhow::Result<f64> {
     match text.parse() {
         Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
-        _ => Err("0.001 to 1e9".to_owned()),
+        _ => bail!("0.001 to 1e9"),
+    }
+}
+
+impl Verb {
+    /// Describes what the command would change, for a dry run; `None` if it only reads.
+    fn change(&self) -> Option<String> {
+        match self {
+            Self::Put { key, .. } => Some(format!("write the row {key:?}")),
+            Self::Delete { key, .. } => Some(format!("delete the row {key:?}")),
+            Self::Load { file, .. } => Some(format!("store the rows of {}", file.display())),
+            Self::Serve { listen } => Some(format!("accept reads and writes at {listen}")),
+            Self::Get { .. } | Self::Scan { .. } | Self::Count => None,
+        }
+    }
+
+    fn can_be_answered_by_mirror(&self) -> bool {
+        matches!(self, Self::Get { read, .. } if *read != ReadConsistency::Linearizable)
     }
 }
 
 impl Kv {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let reads_any_replica =
-            matches!(&self.verb, Verb::Get { read, .. } if *read != ReadConsistency::Linearizable);
         let time_limit = self.admin.timeouts.response();
         let json = self.admin.json;
-        let route = match self.shard {
-            Some(shard) if self.direct && reads_any_replica && !self.at.is_empty() => {
-                Route::AnyReplica { shard: ShardId(shard), addresses: self.at }
-            }
-            Some(shard) if self.direct => {
-                Route::Direct { shard: ShardId(shard), addresses: self.at }
-            }
-            _ => Route::ByKey,
-        };
-
-        let certificates = match self.verb {
-            Verb::Serve { .. } if self.direct => {
-                let cause = "a gateway serves all contents, through the coordinator".to_owned();
-                return Err(Error::Option { option: "--direct", cause });
-            }
-            Verb::Serve { .. } => {
-                log_to_stderr("warn")?;
-                Certificates::load(self.admin.address.tls.as_deref(), ProcessKind::Gateway)?
-            }
-            _ => self.admin.cluster.certificates.clone(),
-        };
-
-        let coordinators = self.admin.address.coordinator.split(',');
-        let options = ClientOptions::new(coordinators)
-            .with_route(route)
+        let certificates = self.certificates()?;
+        let options = ClientOptions::new(self.admin.address.coordinator.split(','))
+            .with_route(self.route())
             .with_request_timeout(time_limit)
             .with_tls(certificates.tls().cloned());
         let client = Client::new(options)?;
 
         let runtime = build_runtime()?;
-        let change = match &self.verb {
-            Verb::Put { key, .. } => Some(format!("write the row {key:?}")),
-            Verb::Delete { key, .. } => Some(format!("delete the row {key:?}")),
-            Verb::Load { file, .. } => Some(format!("store the rows of {}", file.display())),
-            Verb::Serve { listen } => Some(format!("accept reads and writes at {listen}")),
-            Verb::Get { .. } | Verb::Scan { .. } | Verb::Count => None,
-        };
-        runtime.block_on(self.dry_run.stop(&self.admin, change))?;
-
-        let read = |request| runtime.block_on(client.read(&request)).map_err(client_error);
-        let write = |change, sync: SyncArg| {
-            let written = runtime.block_on(async {
-                let mut signals = Signals::new()?;
-                tokio::select! {
-                    biased;
-                    _ = signals.next() => Err(Error::Interrupted {
-                        left: "the write is in doubt: read the row, or write it again".to_owned(),
-                    }),
-                    written = client.write_with_level(sync.into(), vec![change]) => {
-                        written.map_err(client_error)
-                    }
-                }
-            })?;
-
-            let how =
-                if written.is_committed { "committed" } else { "accepted, not committed yet" };
-            let token =
-                written.read_token().map(|token| format!(", token {token}")).unwrap_or_default();
-            let place = written.position;
-            let value = json!({
-                "committed": written.is_committed,
-                "content": place.shard,
-                "epoch": place.epoch,
-                "lsn": place.lsn,
-                "token": written.read_token().map(|token| token.to_string()),
-            });
-
-            print_answer(
-                json,
-                &value,
-                &format!("{how}: epoch {}, LSN {}{token}", place.epoch, place.lsn),
-            )?;
-            Ok(Verdict::Good)
-        };
+        runtime.block_on(self.dry_run.stop(&self.admin, self.verb.change()))?;
 
         match self.verb {
             Verb::Put { key, value, sync } => {
-                write(Change::Put { key: key.into(), value: value.into() }, sync)
+                let change = Change::Put { key: key.into(), value: value.into() };
+                runtime.block_on(write(&client, change, sync, json))
             }
-            Verb::Delete { key, sync } => write(Change::Delete { key: key.into() }, sync),
-            Verb::Get { key, read: consistency } => {
-                let missing = Error::Partial(match self.shard {
-                    Some(shard) => {
-                        format!("no row {key:?} in content {shard}; another content may have it")
-                    }
-                    None => format!("no row {key:?}"),
-                });
-
-                let key = Bytes::from(key);
-                let found = runtime.block_on(client.get_with_level(consistency, key.clone()));
-                match found.map_err(client_error)? {
-                    Some(value) if json => {
-                        print_json(&row_to_json(&key, &value))?;
-                        Ok(Verdict::Good)
-                    }
-                    Some(value) => {
-                        print_bytes(&[&value, &b"\n"[..]].concat())?;
-                        Ok(Verdict::Good)
-                    }
-                    None => Err(missing),
-                }
+            Verb::Delete { key, sync } => {
+                runtime.block_on(write(&client, Change::Delete { key: key.into() }, sync, json))
             }
-            Verb::Count => {
-                if let Answer::Count(count) = read(Request::Count { buckets: None })? {
-                    print_answer(json, &json!({ "count": count }), &count.to_string())?;
-                }
-                Ok(Verdict::Good)
-            }
+            Verb::Get { key, read } => runtime.block_on(get(&client, &key, read, self.shard, json)),
+            Verb::Count => runtime.block_on(count(&client, json)),
             Verb::Scan { from, limit } => {
                 runtime.block_on(scan(&client, from.into(), limit.unwrap_or(u64::MAX), json))
             }
@@ -288,8 +219,109 @@ impl Kv {
             }
         }
     }
+
+    fn route(&self) -> Route {
+        let shard = match self.shard {
+            Some(shard) if self.direct => ShardId(shard),
+            _ => return Route::ByKey,
+        };
+
+        let addresses = self.at.clone();
+        if self.verb.can_be_answered_by_mirror() && !addresses.is_empty() {
+            Route::AnyReplica { shard, addresses }
+        } else {
+            Route::Direct { shard, addresses }
+        }
+    }
+
+    /// Returns the certificates of the client. A gateway is a service, so its log is started first,
+    /// and it loads them as one.
+    fn certificates(&self) -> Result<Certificates, Error> {
+        if !matches!(self.verb, Verb::Serve { .. }) {
+            return Ok(self.admin.cluster.certificates.clone());
+        }
+        if self.direct {
+            let cause = "a gateway serves all contents, through the coordinator";
+            return Err(Error::option("--direct", cause));
+        }
+
+        log_to_stderr("warn")?;
+        Ok(Certificates::load(self.admin.address.tls.as_deref(), ProcessKind::Gateway)?)
+    }
 }
 
+/// Writes one change, and prints its position in the log.
+async fn write(
+    client: &Client,
+    change: Change,
+    sync: SyncArg,
+    json: bool,
+) -> Result<Verdict, Error> {
+    let mut signals = Signals::new()?;
+    let written = tokio::select! {
+        biased;
+        _ = signals.next() => {
+            let left = "the write is in doubt: read the row, or write it again".to_owned();
+            return Err(Error::Interrupted { left });
+        }
+        written = client.write_with_level(sync.into(), vec![change]) => {
+            written.map_err(client_error)?
+        }
+    };
+
+    let position = written.position;
+    let token = written.read_token().map(|token| token.to_string());
+    let value = json!({
+        "committed": written.is_committed,
+        "content": position.shard,
+        "epoch": position.epoch,
+        "lsn": position.lsn,
+        "token": token,
+    });
+
+    let outcome = if written.is_committed { "committed" } else { "accepted, not committed yet" };
+    let token = token.map(|token| format!(", token {token}")).unwrap_or_default();
+    let text = format!("{outcome}: epoch {}, LSN {}{token}", position.epoch, position.lsn);
+    print_answer(json, &value, &text)?;
+    Ok(Verdict::Good)
+}
+
+/// Prints the value of a row. `direct_shard` is the only shard that is asked, if one was named.
+async fn get(
+    client: &Client,
+    key: &str,
+    consistency: ReadConsistency,
+    direct_shard: Option<i32>,
+    json: bool,
+) -> Result<Verdict, Error> {
+    let key_bytes = Bytes::copy_from_slice(key.as_bytes());
+    let found = client.get_with_level(consistency, key_bytes.clone()).await;
+    let Some(value) = found.map_err(client_error)? else {
+        return Err(Error::Partial(match direct_shard {
+            Some(shard) => {
+                format!("no row {key:?} in content {shard}; another content may have it")
+            }
+            None => format!("no row {key:?}"),
+        }));
+    };
+
+    if json {
+        print_json(&row_to_json(&key_bytes, &value))?;
+    } else {
+        print_bytes(&[&value, &b"\n"[..]].concat())?;
+    }
+    Ok(Verdict::Good)
+}
+
+async fn count(client: &Client, json: bool) -> Result<Verdict, Error> {
+    let answer = client.read(&Request::Count { buckets: None }).await.map_err(client_error)?;
+    if let Answer::Count(count) = answer {
+        print_answer(json, &json!({ "count": count }), &count.to_string())?;
+    }
+    Ok(Verdict::Good)
+}
+
+/// Prints at most `left` rows, page by page.
 async fn scan(
     client: &Client,
     mut from: Bytes,

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use outrigger_cluster::internals::{
-    AgentRequest, AgentResponse, AgentTarget, Host, NetworkView, ask_agent,
+    AgentRequest, AgentResponse, AgentTarget, Host, NetworkView, ResolvedAddress, ask_agent,
 };
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_net::internals::split_address;
@@ -43,19 +43,25 @@ pub(super) async fn check(
             return Err(Error::refused(format!("{fault}; nothing was changed")));
         }
 
-        let Some(ephemeral) = &view.ephemeral_ports else { continue };
-        let mut own = ports.iter().filter(|(name, _)| *name == host.name);
-        if let Some((name, port)) = own.find(|(_, port)| ephemeral.contains(port)) {
-            let (first, last) = (ephemeral.start(), ephemeral.end());
-            print_error(format_args!(
-                "warning: any connection on {name} may take port {port} while its instance is \
-                 down; choose ports outside of {first} to {last}, or list them in \
-                 net.ipv4.ip_local_reserved_ports"
-            ));
-        }
+        warn_of_ephemeral_port(host, view, ports);
     }
 
     Ok(())
+}
+
+/// Warns if one of the host's `ports` is in the range from which its kernel picks the ports of
+/// outgoing connections.
+fn warn_of_ephemeral_port(host: &Host, view: &NetworkView, ports: &[(&str, u16)]) {
+    let Some(ephemeral) = &view.ephemeral_ports else { return };
+    let at_risk = ports.iter().find(|(name, port)| *name == host.name && ephemeral.contains(port));
+    let Some((name, port)) = at_risk else { return };
+
+    print_error(format_args!(
+        "warning: any connection on {name} may take port {port} while its instance is down; choose \
+         ports outside of {} to {}, or list them in net.ipv4.ip_local_reserved_ports",
+        ephemeral.start(),
+        ephemeral.end()
+    ));
 }
 
 /// Adds the usual reason why an agent that runs is not reached under its name.
@@ -71,16 +77,13 @@ fn with_advice(host: &Host, error: outrigger_node::Error) -> outrigger_node::Err
     )
 }
 
-/// Returns why `other` would not reach the instances of `host`.
+/// Returns why `other` would not reach the instances of `host`. `own` is the view of `host`, and
+/// `seen` that of `other`.
 fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Option<String> {
     let name = &host.name;
     let viewer = &other.name;
-    let of = |view: &NetworkView| {
-        let found = view.addresses.iter().filter(|address| host.addresses.contains(&address.name));
-        found.cloned().collect::<Vec<_>>()
-    };
-    let own = of(own);
-    let seen = of(seen);
+    let own = addresses_of(host, own);
+    let seen = addresses_of(host, seen);
     let Some(expected) = seen.first() else {
         let names = host.addresses.join(", ");
         return Some(format!(
@@ -112,10 +115,13 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
     ))
 }
 
+/// Returns what the names of a host resolve to in a view.
+fn addresses_of<'a>(host: &Host, view: &'a NetworkView) -> Vec<&'a ResolvedAddress> {
+    view.addresses.iter().filter(|address| host.addresses.contains(&address.name)).collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::internals::ResolvedAddress;
-
     use super::*;
 
     fn fault_of(own: &[&str], seen: &[&str]) -> String {

@@ -1,4 +1,7 @@
-//! `outrigger agent`, `outrigger coordinator` and `outrigger instance`.
+//! `outrigger agent`, `outrigger coordinator` and `outrigger instance`: the daemons of a cluster.
+//!
+//! Each command reads its file, drops root's privileges, starts its log and its HTTP pages, and
+//! then hands over to `outrigger-cluster` until a signal ends the process.
 
 use std::path::PathBuf;
 
@@ -43,6 +46,12 @@ pub(super) struct Agent {
     replace: Option<u32>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Daemon {
+    Coordinator,
+    Instance,
+}
+
 impl Agent {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config: AgentConfig = read_config(&self.config)?;
@@ -67,14 +76,14 @@ impl Agent {
 
 impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
-        let config = self.begin(true)?;
+        let config = self.begin(Daemon::Coordinator)?;
         let router = outrigger_kv::internals::start_router;
         let stop = run_coordinator(&config, self.start_mode(), router, announce)?;
         verdict(stop, SHUT_DOWN)
     }
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
-        let config = self.begin(false)?;
+        let config = self.begin(Daemon::Instance)?;
         check_is_key_value(&config)?;
 
         let mode = self.start_mode();
@@ -84,13 +93,13 @@ impl Process {
     }
 
     /// Reads the file of the process, and starts its log and its pages.
-    fn begin(&self, has_status_page: bool) -> Result<InstanceConfig, Error> {
+    fn begin(&self, daemon: Daemon) -> Result<InstanceConfig, Error> {
         let config = super::data_owner::read_as_owner(&self.config)?;
         self.prepare(&config.agent.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,
             advertise: &config.advertise,
-            has_status_page,
+            has_status_page: daemon == Daemon::Coordinator,
             ..page_options(&config.agent)
         });
         Ok(config)
@@ -110,6 +119,7 @@ impl Process {
         if self.init { StartMode::Init } else { StartMode::Existing }
     }
 
+    /// Ties this process to its parent, and starts its log with this filter.
     fn prepare(&self, log: &str) -> Result<(), Error> {
         if let Some(parent) = self.die_with {
             outrigger_cluster::internals::die_with(parent)?;

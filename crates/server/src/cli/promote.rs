@@ -1,10 +1,12 @@
-//! `outrigger promote`: promotes the mirror of a shard to primary.
+//! `outrigger promote`: replaces the failed primary of a shard by hand.
 //!
-//! No commit is lost without `--accept-data-loss`.
+//! The coordinator normally does that by itself. It also decides here which mirror may take over;
+//! the command only tells it how much loss the administrator accepts. Without `--accept-data-loss`
+//! only a mirror with every commit is promoted, so there is nothing to confirm.
 
 use clap::Args;
 use outrigger_cluster::internals::admin::{Answer, InstanceState, LossPolicy, Request};
-use outrigger_wal::ShardId;
+use outrigger_wal::{InstanceId, ShardId};
 use serde_json::json;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
@@ -36,58 +38,64 @@ pub(super) struct Promote {
 impl Promote {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let shard = ShardId(self.shard);
-        let loss = match (self.accept_data_loss, self.old_primary_is_fenced) {
+        let loss = self.loss_policy();
+        if loss != LossPolicy::None {
+            self.confirm_loss(shard).await?;
+        }
+
+        let answer = self.client.ask_until_ready(&Request::Promote { shard, loss }).await?;
+        let Answer::Promoted { primary, epoch, version, .. } = answer else {
+            return Err(answer_error(answer));
+        };
+
+        let epoch = epoch.number;
+        if self.client.json {
+            print_json(&json!({
+                "content": shard.0,
+                "primary": primary.to_string(),
+                "epoch": epoch,
+                "version": version.0,
+            }))?;
+        } else {
+            let primary = self.label_of(primary).await;
+            print_line(format_args!("content {shard}: {primary} is the primary, epoch {epoch}"))?;
+        }
+        Ok(Verdict::Good)
+    }
+
+    const fn loss_policy(&self) -> LossPolicy {
+        match (self.accept_data_loss, self.old_primary_is_fenced) {
             (false, _) => LossPolicy::None,
             (true, false) => LossPolicy::Accepted,
             (true, true) => LossPolicy::AcceptedAndFenced,
-        };
+        }
+    }
 
-        if loss != LossPolicy::None {
-            let mut plan = Page::default();
-            plan.line(format!(
-                "content {shard}: a replica that may lack commits serves as the primary"
-            ));
+    /// Shows where the log of each replica ends, and asks whether to give up the difference.
+    async fn confirm_loss(&self, shard: ShardId) -> Result<(), Error> {
+        let mut plan = Page::default();
+        plan.line(format!(
+            "content {shard}: a replica that may lack commits serves as the primary"
+        ));
 
-            let state = self.client.state().await?;
-            for pair in data_pairs(&state).iter().filter(|pair| pair.shard == shard) {
-                for replica in &pair.replicas {
-                    let role = if replica.is_primary() { "primary" } else { "mirror" };
-                    let name = replica.name();
-                    let end = replica.durable();
-                    plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
-                }
-            }
-
-            plan.line("every commit after the end of that replica's log is lost");
-            self.confirm.plan(&plan, &self.client, "Accept the loss of these commits?").await?;
+        let state = self.client.state().await?;
+        let pair = data_pairs(&state).into_iter().find(|pair| pair.shard == shard);
+        for replica in pair.iter().flat_map(|pair| &pair.replicas) {
+            let role = if replica.is_primary() { "primary" } else { "mirror" };
+            let name = replica.name();
+            let end = replica.durable();
+            plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
         }
 
-        let request = Request::Promote { shard, loss };
-        match self.client.ask_until_ready(&request).await? {
-            Answer::Promoted { primary, epoch, version, .. } if self.client.json => {
-                print_json(&json!({
-                    "content": shard.0,
-                    "primary": primary.to_string(),
-                    "epoch": epoch.number,
-                    "version": version.0,
-                }))?;
-            }
-            Answer::Promoted { primary, epoch, .. } => {
-                // The promotion has succeeded. Without the state, the primary is named by its id.
-                let state = self.client.state().await.ok();
-                let row = state
-                    .iter()
-                    .flat_map(|state| &state.instances)
-                    .find(|instance| instance.row.instance == primary);
-                let primary = row.map_or_else(|| primary.to_string(), InstanceState::label);
-                let epoch = epoch.number;
-                print_line(format_args!(
-                    "content {shard}: {primary} is the primary, epoch {epoch}"
-                ))?;
-            }
-            answer => return Err(answer_error(answer)),
-        }
+        plan.line("every commit after the end of that replica's log is lost");
+        self.confirm.plan(&plan, &self.client, "Accept the loss of these commits?").await
+    }
 
-        Ok(Verdict::Good)
+    /// Names the new primary. The promotion has succeeded, so a failure to read the state must not
+    /// fail the command; the id then serves as the name.
+    async fn label_of(&self, primary: InstanceId) -> String {
+        let Ok(state) = self.client.state().await else { return primary.to_string() };
+        let found = state.instances.iter().find(|instance| instance.row.instance == primary);
+        found.map_or_else(|| primary.to_string(), InstanceState::label)
     }
 }

@@ -1,17 +1,22 @@
 //! `outrigger start --readdress` and `--new-id`: a cluster whose hosts have other addresses.
 //!
-//! The agents stop what runs, and start the coordinator at its new address. It records the new
-//! addresses of all others. Roles and data stay, and an interrupted command can be repeated.
+//! 1. The command asks the agents at their new addresses, and takes the old ones from their backup
+//!    of the catalog.
+//! 2. It checks that the cluster has left its old addresses, or that all machines are copies.
+//! 3. The agents stop what runs. Copies get a new cluster id.
+//! 4. The agents retire the old addresses, and start the coordinator at its new one.
+//! 5. The coordinator records the new addresses of all others.
 //!
-//! Until the addresses are recorded, the catalog and the voters have the old ones, at which the
-//! originals of copied machines may run. So the agents retire those before any process starts.
+//! Until step 5, the catalog and the voters have the old addresses, at which the originals of
+//! copied machines may run. That is why the agents retire those before any process starts. Roles
+//! and data stay, and an interrupted command can be repeated.
 
 use std::time::Duration;
 
 use outrigger_cluster::internals::admin::Request;
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CATALOG, CatalogBackup,
-    CatalogState, Dbid, DesiredState, Host, Instance, InstanceSpec, MachineReport, MachineRequest,
+    CatalogState, Dbid, DesiredState, Host, InstanceSpec, MachineReport, MachineRequest,
     PROBE_TIMEOUT, ProcessState, StoredCatalogBackup, addresses_in_use, ask_agent, ask_machine,
     find_neighbours, readdressed,
 };
@@ -52,47 +57,19 @@ pub(super) async fn readdress(
     machines: Machines,
 ) -> Result<(), Error> {
     let mut agents = find_agents(client, &hosts).await?;
-    let newest = agents.iter().filter_map(|agent| agent.backup.as_ref()).max();
-    let backup = newest
-        .map(StoredCatalogBackup::decode)
-        .transpose()
-        .map_err(|error| denied(format!("the backup of the catalog cannot be read: {error}")))?;
-    let CatalogBackup { rows: old, .. } =
-        backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
-    let new = readdressed(&old, &hosts).map_err(|error| denied(error.to_string()))?;
-
-    let found = agents.len();
-    let all = old.hosts.len();
-    if found * 2 <= all || (machines == Machines::Copied && found < all) {
-        return Err(denied(format!(
-            "the agents of {found} of {all} hosts answer; start the others"
-        )));
-    }
+    let old = newest_catalog(&agents)?;
+    let new = readdressed(&old, &hosts).map_err(Error::refused)?;
+    check_enough_agents(agents.len(), old.hosts.len(), machines)?;
 
     let cluster = match machines {
         Machines::Moved => check_moved(client, &agents, &old).await?,
         Machines::Copied => check_copied(&agents, &old)?,
     };
 
+    // If an agent has the new id already, an interrupted command has had it confirmed.
     if agents.iter().all(|agent| agent.cluster != cluster) {
-        // An order that falls back to such an address would reach the original, which has the same
-        // names until the copies are renamed.
-        if let Some(address) = addresses_in_use(&new).intersection(&addresses_in_use(&old)).next() {
-            return Err(denied(format!(
-                "{address} is also an address of the original; list only addresses that belong to \
-                 the copies alone"
-            )));
-        }
-
-        let mut plan = Page::default();
-        plan.line("plan: give these machines a new cluster id, and detach them from their archive");
-        plan.line("this cannot be undone; if the cluster has merely moved, use --readdress");
-        confirm.plan_for(
-            &client.address.label(),
-            &plan,
-            client.json,
-            "Are these machines copies?",
-        )?;
+        check_no_shared_address(&old, &new)?;
+        confirm_new_id(client, confirm)?;
     }
 
     let plan = "stop all instances, record the addresses of the file, and start them again";
@@ -100,6 +77,7 @@ pub(super) async fn readdress(
     client.cluster.client = client.cluster.for_cluster(cluster);
     client.address.coordinator = coordinators(&new).join(",");
 
+    // Repeating a command that has succeeded must not stop the cluster.
     let takes_part = agents.iter().all(|agent| agent.machine.quarantine_reason.is_none());
     if new.hosts == old.hosts && takes_part && is_recorded(client, &new).await {
         return Ok(());
@@ -108,41 +86,131 @@ pub(super) async fn readdress(
     let reached: Vec<_> = agents.iter().map(|agent| agent.host.clone()).collect();
     network_check::check(&client.cluster, &reached, &[], client.timeouts.stall()).await?;
 
-    // ORDER: the coordinators stop first, so that nothing fails over.
-    for agent in &agents {
-        agent.stop(client, |spec| spec.shard == CATALOG).await?;
-    }
-
-    for agent in &agents {
-        agent.stop(client, |spec| spec.shard != CATALOG).await?;
-    }
-
-    for agent in agents.iter_mut().filter(|agent| agent.cluster != cluster) {
-        agent.ask_machine(client, &MachineRequest::NewId { cluster }).await?;
-        agent.cluster = cluster;
-    }
-
+    stop_instances(client, &agents).await?;
+    assign_cluster_id(client, &mut agents, cluster).await?;
     if machines == Machines::Moved {
         check_instances_gone(&client.cluster, cluster, &old, &new).await?;
     }
 
-    let mut left = addresses_in_use(&old);
-    let specs = agents.iter().flat_map(|agent| &agent.specs);
-    left.extend(specs.flat_map(|(_, spec)| spec.voters.iter().flatten().cloned()));
-    let request = MachineRequest::Move { old: left, new: addresses_in_use(&new) };
-    for agent in &agents {
-        agent.ask_machine(client, &request).await?;
-        let specs = agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new));
-        agent.send(client, specs.collect()).await?;
+    // ORDER: no coordinator starts before all agents have the new addresses, because its new epoch
+    // would lock this command out.
+    move_agents(client, &agents, &old, &new).await?;
+    start_coordinators(client, &agents, &new).await?;
+    record_addresses(client, hosts).await?;
+
+    if machines == Machines::Copied {
+        print_error(format_args!("the copies are cluster {cluster} now, without an archive"));
+    }
+    let address = &client.address.coordinator;
+    print_error(format_args!(
+        "the new addresses are recorded; save them with `outrigger context save NAME --cluster \
+         FILE`, or set OUTRIGGER_COORDINATOR={address}"
+    ));
+    Ok(())
+}
+
+/// Returns the newest of the agents' backups of the catalog.
+fn newest_catalog(agents: &[HostAgent]) -> Result<CatalogState, Error> {
+    let Some(newest) = agents.iter().filter_map(|agent| agent.backup.as_ref()).max() else {
+        return Err(Error::refused("no agent knows a cluster; `outrigger init` creates one"));
+    };
+
+    match newest.decode() {
+        Ok(CatalogBackup { rows, .. }) => Ok(rows),
+        Err(error) => {
+            Err(Error::refused(format!("the backup of the catalog cannot be read: {error}")))
+        }
+    }
+}
+
+/// A move needs a majority of the agents. Copies need all, because each must get the new id.
+fn check_enough_agents(found: usize, all: usize, machines: Machines) -> Result<(), Error> {
+    if found * 2 <= all || (machines == Machines::Copied && found < all) {
+        return Err(Error::refused(format!(
+            "the agents of {found} of {all} hosts answer; start the others"
+        )));
+    }
+    Ok(())
+}
+
+/// An order that falls back to an address of the original would be obeyed there, because the
+/// original has the same identities until the copies have their new id.
+fn check_no_shared_address(old: &CatalogState, new: &CatalogState) -> Result<(), Error> {
+    if let Some(address) = addresses_in_use(new).intersection(&addresses_in_use(old)).next() {
+        return Err(Error::refused(format!(
+            "{address} is also an address of the original; list only addresses that belong to the \
+             copies alone"
+        )));
+    }
+    Ok(())
+}
+
+fn confirm_new_id(client: &AdminClient, confirm: Confirm) -> Result<(), Error> {
+    let mut plan = Page::default();
+    plan.line("plan: give these machines a new cluster id, and detach them from their archive");
+    plan.line("this cannot be undone; if the cluster has merely moved, use --readdress");
+    confirm.plan_for(&client.address.label(), &plan, client.json, "Are these machines copies?")
+}
+
+async fn stop_instances(client: &AdminClient, agents: &[HostAgent]) -> Result<(), Error> {
+    // ORDER: the coordinators stop first, so that nothing fails over.
+    for agent in agents {
+        agent.stop(client, |spec| spec.shard == CATALOG).await?;
+    }
+    for agent in agents {
+        agent.stop(client, |spec| spec.shard != CATALOG).await?;
+    }
+    Ok(())
+}
+
+/// Gives the id of the new cluster to the copies that do not have it yet.
+async fn assign_cluster_id(
+    client: &AdminClient,
+    agents: &mut [HostAgent],
+    cluster: ClusterId,
+) -> Result<(), Error> {
+    for agent in agents.iter_mut().filter(|agent| agent.cluster != cluster) {
+        agent.ask_machine(client, &MachineRequest::NewId { cluster }).await?;
+        agent.cluster = cluster;
+    }
+    Ok(())
+}
+
+/// Has each agent retire the old addresses, and gives its coordinator or standby the new ones.
+async fn move_agents(
+    client: &AdminClient,
+    agents: &[HostAgent],
+    old: &CatalogState,
+    new: &CatalogState,
+) -> Result<(), Error> {
+    let mut retired = addresses_in_use(old);
+    for (_, spec) in agents.iter().flat_map(|agent| &agent.specs) {
+        retired.extend(spec.voters.iter().flatten().cloned());
     }
 
-    // ORDER: no coordinator starts before that, because its new epoch would lock this command out.
-    for agent in &agents {
-        for (dbid, _) in agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new)) {
+    let request = MachineRequest::Move { old: retired, new: addresses_in_use(new) };
+    for agent in agents {
+        agent.ask_machine(client, &request).await?;
+        agent.send(client, agent.moved_coordinators(new)).await?;
+    }
+    Ok(())
+}
+
+async fn start_coordinators(
+    client: &AdminClient,
+    agents: &[HostAgent],
+    new: &CatalogState,
+) -> Result<(), Error> {
+    for agent in agents {
+        for (dbid, _) in agent.moved_coordinators(new) {
             agent.instruct(client, &AgentRequest::SetRunning { dbid, up: true }).await?;
         }
     }
+    Ok(())
+}
 
+/// Has the coordinator record the hosts, as soon as it has started.
+async fn record_addresses(client: &AdminClient, hosts: Vec<Host>) -> Result<(), Error> {
     let request = Request::Readdress { hosts };
     let started = Instant::now();
     while let Err(error) = client.execute(&request).await {
@@ -151,16 +219,6 @@ pub(super) async fn readdress(
         }
         sleep(POLL_INTERVAL).await;
     }
-
-    if machines == Machines::Copied {
-        print_error(format_args!("the copies are cluster {cluster} now, without an archive"));
-    }
-
-    let address = &client.address.coordinator;
-    print_error(format_args!(
-        "the new addresses are recorded; save them with `outrigger context save NAME --cluster \
-         FILE`, or set OUTRIGGER_COORDINATOR={address}"
-    ));
     Ok(())
 }
 
@@ -186,18 +244,19 @@ async fn check_moved(
     }
 
     let max_wait = client.timeouts.response() + PROBE_TIMEOUT;
-    let probe = |agent: &HostAgent| {
-        let agent = agent.target(client);
-        async move { ask_machine(&agent, &MachineRequest::Probe, max_wait).await }
-    };
-    let probes: JoinSet<_> = agents.iter().map(probe).collect();
-    let addresses = old.hosts.values().flat_map(|host| host.agent_addresses.clone());
+    let mut probes = JoinSet::new();
+    for agent in agents {
+        let target = agent.target(client);
+        probes.spawn(async move { ask_machine(&target, &MachineRequest::Probe, max_wait).await });
+    }
 
+    let addresses = old.hosts.values().flat_map(|host| host.agent_addresses.clone());
     let mut neighbours = find_neighbours(&client.cluster.for_cluster(cluster), addresses).await;
     for report in probes.join_all().await {
         neighbours.extend(report?.neighbours);
     }
 
+    // A host may have kept an address, at which its own agent answers.
     neighbours.retain(|neighbour| {
         agents.iter().all(|own| own.machine.incarnation != Some(neighbour.incarnation))
     });
@@ -216,19 +275,19 @@ async fn check_instances_gone(
     new: &CatalogState,
 ) -> Result<(), Error> {
     let in_use = addresses_in_use(new);
-    let probe = |row: &Instance| {
+    let mut probes = JoinSet::new();
+    for row in old.instances.values() {
         let addresses =
             row.addresses.iter().filter(|address| !in_use.contains(*address)).cloned().collect();
         let shard = row.shard;
         let instance = row.instance;
         let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
         let client = client.for_cluster(cluster);
-        async move {
+        probes.spawn(async move {
             timeout(PROBE_TIMEOUT, client.connect(&target)).await.ok()?.ok()?;
             Some(target.addresses.join(", "))
-        }
-    };
-    let probes: JoinSet<_> = old.instances.values().map(probe).collect();
+        });
+    }
 
     match probes.join_all().await.into_iter().flatten().min() {
         Some(address) => Err(still_answers(&address)),
@@ -237,7 +296,7 @@ async fn check_instances_gone(
 }
 
 fn still_answers(address: &str) -> Error {
-    denied(format!(
+    Error::refused(format!(
         "the cluster still answers at its old address {address}. If it has moved, switch the old \
          machines off first; if the new ones are copies, use --new-id instead of --readdress"
     ))
@@ -247,10 +306,10 @@ fn still_answers(address: &str) -> Error {
 /// command, or else a new one.
 fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, Error> {
     if ArchiveSettings::of(old)?.follow.is_some() {
-        return Err(denied("a second site cannot be copied; restore its archive instead"));
+        return Err(Error::refused("a second site cannot be copied; restore its archive instead"));
     }
 
-    let mut renamed = None;
+    let mut new_id = None;
     for agent in agents {
         // An agent of an unrelated cluster has a backup of that cluster. A backup that cannot be
         // decoded names no cluster.
@@ -261,11 +320,12 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
         }
 
         if Some(agent.cluster) != old.cluster {
-            if *renamed.get_or_insert(agent.cluster) != agent.cluster {
+            // An interrupted command has given this agent an id, which all copies must share.
+            if *new_id.get_or_insert(agent.cluster) != agent.cluster {
                 return Err(agent.misplaced());
             }
         } else if agent.machine.quarantine_reason.is_none() {
-            return Err(denied(format!(
+            return Err(Error::refused(format!(
                 "the agent at {} takes part in cluster {}, so its machine is not a copy; nothing \
                  was changed",
                 agent.host.agent_addresses.join(", "),
@@ -274,14 +334,18 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
         }
     }
 
-    match renamed {
+    match new_id {
         Some(cluster) => Ok(cluster),
         None => Ok(ClusterId::first(outrigger_node::internals::random()?)),
     }
 }
 
 /// Returns the specification of a stopped coordinator or standby with its new addresses.
-fn moved(dbid: Dbid, spec: &InstanceSpec, new: &CatalogState) -> Option<(Dbid, InstanceSpec)> {
+fn moved_coordinator(
+    dbid: Dbid,
+    spec: &InstanceSpec,
+    new: &CatalogState,
+) -> Option<(Dbid, InstanceSpec)> {
     let (_, row) = new.row_of(spec.instance)?;
     if row.shard != CATALOG || row.desired_state == DesiredState::Removed {
         return None;
@@ -302,10 +366,6 @@ fn moved(dbid: Dbid, spec: &InstanceSpec, new: &CatalogState) -> Option<(Dbid, I
 fn coordinators(state: &CatalogState) -> Vec<String> {
     let rows = state.instances.values().filter(|row| row.shard == CATALOG);
     rows.flat_map(|row| row.addresses.clone()).collect()
-}
-
-fn denied(text: impl Into<String>) -> Error {
-    Error::refused(text.into())
 }
 
 /// An agent that answers at its new address.
@@ -355,10 +415,10 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
                 });
             }
             Ok(AgentResponse::Denied(Denial { text, .. })) => {
-                return Err(denied(format!("the agent of host {}: {text}", host.name)));
+                return Err(Error::refused(format!("the agent of host {}: {text}", host.name)));
             }
             Ok(_) => {
-                return Err(denied(format!(
+                return Err(Error::refused(format!(
                     "the agent of {} sent an unexpected answer",
                     host.name
                 )));
@@ -371,8 +431,14 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
 }
 
 impl HostAgent {
+    /// Returns the coordinator or standby of this host with its new addresses.
+    fn moved_coordinators(&self, new: &CatalogState) -> Vec<(Dbid, InstanceSpec)> {
+        self.specs.iter().filter_map(|(dbid, spec)| moved_coordinator(*dbid, spec, new)).collect()
+    }
+
+    /// Returns the error for an agent that is not the one which the cluster file expects there.
     fn misplaced(&self) -> Error {
-        denied(format!(
+        Error::refused(format!(
             "{} is the agent of host {:?} in cluster {}; correct `agent` of {} in the cluster file",
             self.host.agent_addresses.join(", "),
             self.name,
@@ -396,7 +462,7 @@ impl HostAgent {
     ) -> Result<AgentResponse, Error> {
         match ask_agent(&self.target(client), request, client.timeouts.response()).await? {
             AgentResponse::Denied(Denial { text, .. }) => {
-                Err(denied(format!("the agent of host {}: {text}", self.name)))
+                Err(Error::refused(format!("the agent of host {}: {text}", self.name)))
             }
             response => Ok(response),
         }
@@ -417,6 +483,7 @@ impl HostAgent {
         Ok(ask_machine(&self.target(client), request, client.timeouts.response()).await?)
     }
 
+    /// Replaces these specifications, in the name of the last coordinator that the agent obeyed.
     async fn send(
         &self,
         client: &AdminClient,
@@ -436,14 +503,14 @@ impl HostAgent {
         self.instruct(client, &request).await
     }
 
-    /// Stops these instances, and waits until they have exited.
+    /// Stops the selected instances, and waits until they have exited.
     async fn stop(
         &self,
         client: &AdminClient,
-        is_meant: fn(&InstanceSpec) -> bool,
+        is_selected: fn(&InstanceSpec) -> bool,
     ) -> Result<(), Error> {
         let mut specs = self.specs.clone();
-        specs.retain(|(_, spec)| is_meant(spec) && spec.desired_state != DesiredState::Removed);
+        specs.retain(|(_, spec)| is_selected(spec) && spec.desired_state != DesiredState::Removed);
         for (_, spec) in &mut specs {
             spec.desired_state = DesiredState::Down;
         }

@@ -1,6 +1,9 @@
-//! `outrigger rebuild`: rebuilds an instance from another one. Agents run this command.
+//! `outrigger rebuild`: replaces the data of a stopped instance with that of its primary.
+//!
+//! An agent runs this command for a full recovery, and reads the progress from its output. An
+//! interrupted rebuild keeps what it has fetched, and the next one continues from there.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
@@ -36,7 +39,7 @@ pub(super) struct Rebuild {
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
-    patience: Timeouts,
+    timeouts: Timeouts,
     /// Kill this process when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]
     die_with: Option<u32>,
@@ -61,16 +64,7 @@ impl Rebuild {
         let dir = &config.data_dir;
         // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
         if !self.keep_old && !is_child_of_agent() && dir.join("wal").exists() {
-            let mut plan = Page::default();
-            plan.line(format!(
-                "plan: replace the log and the store in {} by those of {}; commits that only this \
-                 replica has are lost, unless you add --keep-old",
-                dir.display(),
-                self.from.join(", ")
-            ));
-
-            let is_quiet = !matches!(self.progress, ProgressArg::Text);
-            self.confirm.plan_for(NO_CLUSTER, &plan, is_quiet, "Rebuild this replica?")?;
+            self.confirm_replacement(dir)?;
         }
 
         let json = false;
@@ -82,7 +76,7 @@ impl Rebuild {
                 .with_repair(self.repair)
                 .with_keep_old(self.keep_old)
                 .with_keep_until_in_sync(is_child_of_agent())
-                .with_source_timeout(self.patience.response())
+                .with_source_timeout(self.timeouts.response())
                 .with_on_progress(Arc::new(match self.progress {
                     ProgressArg::None => |_: &RebuildProgress<'_>| (),
                     ProgressArg::Text => print_text,
@@ -93,6 +87,19 @@ impl Rebuild {
             run_rebuild(&config, &options)?,
             "the fetched data is kept; run the same command again to resume",
         )
+    }
+
+    fn confirm_replacement(&self, dir: &Path) -> Result<(), Error> {
+        let mut plan = Page::default();
+        plan.line(format!(
+            "plan: replace the log and the store in {} by those of {}; commits that only this \
+                 replica has are lost, unless you add --keep-old",
+            dir.display(),
+            self.from.join(", ")
+        ));
+
+        let is_quiet = !matches!(self.progress, ProgressArg::Text);
+        self.confirm.plan_for(NO_CLUSTER, &plan, is_quiet, "Rebuild this replica?")
     }
 }
 

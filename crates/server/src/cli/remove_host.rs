@@ -28,13 +28,14 @@ impl RemoveHost {
         ));
         confirm.plan(&plan, &client, "Remove the host?").await?;
 
+        // The voters change after the catalog, so the command waits until the host has no vote.
         let text = client.execute(&Request::RemoveHost { host }).await?;
-        let state = wait_for_voters(&client, are_voters_hosts).await?;
+        let state = wait_for_voters(&client, every_voter_is_a_host).await?;
         client.print_done(&format!("{text}; {}", state.vote_count()))?;
         Ok(Verdict::Good)
     }
 }
 
-fn are_voters_hosts(state: &ClusterState) -> bool {
+fn every_voter_is_a_host(state: &ClusterState) -> bool {
     state.votes.iter().all(|vote| state.hosts.iter().any(|member| member.host.name == vote.host))
 }

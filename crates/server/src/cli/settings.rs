@@ -2,6 +2,7 @@
 //!
 //! An unknown name is refused before the coordinator is asked, with the closest known one.
 
+use anyhow::Context;
 use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterState, Request};
 use outrigger_cluster::internals::{LAYOUT, settings_table};
@@ -18,68 +19,75 @@ const COLUMNS: &[Label] =
 pub(super) struct Settings {
     /// Change a setting; can be repeated. Instances read theirs when they start
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_assignment)]
-    set: Vec<(String, u64)>,
+    set: Vec<Assignment>,
     #[command(flatten)]
     dry_run: DryRun,
     #[command(flatten)]
     client: AdminClient,
 }
 
-fn parse_assignment(text: &str) -> Result<(String, u64), String> {
-    let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
+/// The value of `--set`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Assignment {
+    name: String,
+    /// In the form in which the catalog stores it.
+    value: u64,
+}
+
+impl Assignment {
+    fn request(&self) -> Request {
+        Request::Set { key: self.name.clone(), value: self.value }
+    }
+}
+
+fn parse_assignment(text: &str) -> anyhow::Result<Assignment> {
+    let (name, value) = text.split_once('=').context("give NAME=VALUE")?;
     let name = name.trim();
-    let value = value.trim();
-    let setting = Setting::find(settings_table(), name).map_err(|error| error.to_string())?;
-    let value = setting.parse(value).map_err(|error| error.to_string())?;
-    Ok((name.to_owned(), value))
+    let value = Setting::find(settings_table(), name)?.parse(value.trim())?;
+    Ok(Assignment { name: name.to_owned(), value })
 }
 
 impl Settings {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let changed: Vec<_> = self.set.iter().map(|(name, _)| name.clone()).collect();
-        let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
-        self.dry_run
-            .stop(&self.client, requests.clone().filter_map(|request| request.change()))
-            .await?;
-        for request in requests {
-            self.client.execute(&request).await?;
+        let plan = self.set.iter().filter_map(|assignment| assignment.request().change());
+        self.dry_run.stop(&self.client, plan).await?;
+        for assignment in &self.set {
+            self.client.execute(&assignment.request()).await?;
         }
 
         let state = self.client.state().await?;
-        page(&state, &changed).print(self.client.json)?;
+        let rows = settings_table()
+            .iter()
+            .filter(|setting| self.shows(setting))
+            .map(|setting| row(&state, setting))
+            .collect();
+        Page::default().rows("settings", UNTITLED, COLUMNS, rows).print(self.client.json)?;
         Ok(Verdict::Good)
+    }
+
+    /// After a change, only the changed settings are shown.
+    fn shows(&self, setting: &Setting) -> bool {
+        self.set.is_empty() || self.set.iter().any(|assignment| assignment.name == setting.name)
     }
 }
 
-/// Shows the settings with these names, or all of them if there are none.
-fn page(state: &ClusterState, names: &[String]) -> Page {
-    let cell = |setting: &Setting, number| {
-        let text = setting.text(number);
-        match text.parse::<u64>() {
-            Ok(number) => Cell::from(number),
-            Err(_) => Cell::from(text),
-        }
+fn row(state: &ClusterState, setting: &Setting) -> Row {
+    let value = match state.settings.get(setting.name).copied() {
+        // The default would say nothing about where the instances of this cluster are.
+        None if LAYOUT.contains(&setting.name) => "not recorded".into(),
+        stored => value_cell(setting, stored.unwrap_or(setting.default)),
     };
-    let row = |setting: &Setting| {
-        let value = match state.settings.get(setting.name).copied() {
-            None if LAYOUT.contains(&setting.name) => "not recorded".into(),
-            number => cell(setting, number.unwrap_or(setting.default)),
-        };
-        Row::new([
-            setting.name.into(),
-            value,
-            cell(setting, setting.default),
-            setting.meaning.into(),
-        ])
-    };
+    let default = value_cell(setting, setting.default);
+    Row::new([setting.name.into(), value, default, setting.meaning.into()])
+}
 
-    let is_shown =
-        |setting: &&Setting| names.is_empty() || names.iter().any(|it| it == setting.name);
-    let rows = settings_table().iter().filter(is_shown).map(row).collect();
-
-    let mut page = Page::default();
-    page.rows("settings", UNTITLED, COLUMNS, rows);
-    page
+/// A value without a unit is a number in JSON.
+fn value_cell(setting: &Setting, stored: u64) -> Cell {
+    let text = setting.text(stored);
+    match text.parse::<u64>() {
+        Ok(number) => Cell::from(number),
+        Err(_) => Cell::from(text),
+    }
 }
 
 #[cfg(test)]
@@ -88,7 +96,7 @@ mod tests {
 
     #[test]
     fn an_unknown_setting_suggests_the_closest_name() {
-        let error = parse_assignment("fts_probe_intervall=5ms").unwrap_err();
+        let error = parse_assignment("fts_probe_intervall=5ms").unwrap_err().to_string();
         assert!(error.contains("did you mean fts_probe_interval?"), "{error}");
         assert!(parse_assignment("fts_probe_interval").is_err());
         assert!(parse_assignment("fts_probe_interval=soon").is_err());
@@ -98,8 +106,8 @@ mod tests {
     #[test]
     fn values_are_words_and_durations() {
         assert_eq!(
-            parse_assignment("switchover_timeout=2s"),
-            Ok(("switchover_timeout".to_owned(), 2_000))
+            parse_assignment("switchover_timeout=2s").unwrap(),
+            Assignment { name: "switchover_timeout".to_owned(), value: 2_000 }
         );
         assert!(parse_assignment("slot_at_limit=drop").is_ok());
         assert!(parse_assignment("slot_at_limit=0").is_err());

@@ -1,4 +1,4 @@
-//! `outrigger store`.
+//! `outrigger store`: the options of the command that reads a store, which is in [`crate::inspect`].
 
 use std::path::PathBuf;
 

@@ -3,10 +3,13 @@
 //! Each process is asked itself, so a program that is installed and not started yet does not show.
 
 use clap::Args;
+use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_net::Role;
 use outrigger_net::internals::agent_id;
 use outrigger_net::internals::rpc::{RpcError, RpcTarget};
 use outrigger_node::internals::{Release, ReleaseRequest};
+use outrigger_wal::{InstanceId, ShardId};
+use tokio::task::JoinHandle;
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row, UNTITLED};
@@ -27,36 +30,29 @@ impl Version {
         let mut page = Page::default();
         let mut rows = vec![row("-", "this command", Ok(Release::own()))];
 
+        // The release of this command is shown even if no coordinator answers.
         let asked = self.ask_processes(&mut rows).await;
         let is_complete = rows.iter().all(|row| !row.bad);
         page.rows("processes", UNTITLED, COLUMNS, rows).print(self.client.json)?;
-        asked.map_err(|error| Error::Partial(error.to_string()))?;
+        asked.map_err(Error::partial)?;
         Ok(Verdict::good_if(is_complete))
     }
 
     async fn ask_processes(&self, rows: &mut Vec<Row>) -> Result<(), Error> {
         let state = self.client.state().await?;
-        let limit = self.client.timeouts.response();
-        let ask = |addresses: &[String], shard, instance| {
-            let addresses = addresses.to_vec();
-            let cluster = state.cluster;
-            let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
-            let client = self.client.cluster.for_cluster(cluster);
-            tokio::spawn(async move { client.call(&target, &ReleaseRequest, limit).await })
-        };
 
+        // All are asked before any is awaited, so that silent ones cost a single time limit.
         let mut asked = Vec::new();
         for host in state.hosts.iter().map(|member| &member.host) {
-            let agent = ask(&host.agent_addresses, CATALOG, agent_id(&host.name));
-            asked.push((&host.name, "agent".to_owned(), agent));
+            let answer = self.ask(&state, &host.agent_addresses, CATALOG, agent_id(&host.name));
+            asked.push((&host.name, "agent".to_owned(), answer));
+
             for instance in state.instances.iter().filter(|instance| instance.row.host == host.name)
             {
-                let name = format!("dbid {}, content {}", instance.dbid, instance.row.shard);
-                asked.push((
-                    &host.name,
-                    name,
-                    ask(&instance.row.addresses, instance.row.shard, instance.row.instance),
-                ));
+                let row = &instance.row;
+                let name = format!("dbid {}, content {}", instance.dbid, row.shard);
+                let answer = self.ask(&state, &row.addresses, row.shard, row.instance);
+                asked.push((&host.name, name, answer));
             }
         }
 
@@ -65,6 +61,21 @@ impl Version {
             rows.push(row(host, &name, release));
         }
         Ok(())
+    }
+
+    fn ask(
+        &self,
+        state: &ClusterState,
+        addresses: &[String],
+        shard: ShardId,
+        instance: InstanceId,
+    ) -> JoinHandle<Result<Release, RpcError>> {
+        let addresses = addresses.to_vec();
+        let cluster = state.cluster;
+        let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Operator };
+        let client = self.client.cluster.for_cluster(cluster);
+        let limit = self.client.timeouts.response();
+        tokio::spawn(async move { client.call(&target, &ReleaseRequest, limit).await })
     }
 }
 

@@ -1,4 +1,4 @@
-//! `outrigger wal`.
+//! `outrigger wal`: the options of the commands that read a log, which are in [`crate::inspect`].
 
 use std::path::PathBuf;
 
