@@ -16,9 +16,8 @@ impl HostNames {
     /// Returns these names, which may have ports, and those that this machine has for itself.
     pub(crate) fn new(configured: Vec<String>) -> Self {
         // A container may lack either file, which then adds no names.
-        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        let own = read("/proc/sys/kernel/hostname");
-        let file = read("/etc/hosts");
+        let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
         let own = own.trim();
 
         // The name service is not asked about a name in this file, so no site can rebind it.

@@ -67,13 +67,19 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
             }
 
             if let Some(text) = error.message() {
-                let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
-                let width = wrap::terminal_width(&std::io::stderr());
-                let text = wrap::wrap(&format!("error: {text}"), 0, width);
-                let priority = systemd::LogReader::of_stderr().prefix(tracing::Level::ERROR);
-                print_error(format_args!("{priority}{}", text.replacen("error:", &label, 1)));
+                print_error_message(&text);
             }
             error.exit_code()
         }
     }
+}
+
+fn print_error_message(text: &str) {
+    // The label is coloured after the wrapping, so that its escape codes do not count as width.
+    let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
+    let width = wrap::terminal_width(&std::io::stderr());
+    let text = wrap::wrap(&format!("error: {text}"), 0, width);
+
+    let priority = systemd::LogReader::of_stderr().prefix(tracing::Level::ERROR);
+    print_error(format_args!("{priority}{}", text.replacen("error:", &label, 1)));
 }

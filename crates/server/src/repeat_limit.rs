@@ -28,14 +28,13 @@ impl<S> Filter<S> for RepeatLimit {
         }
 
         let place = metadata.line();
-        let report = move |suppressed: u64| {
+        self.0.lock().entry(metadata.callsite()).or_default().admit(move |suppressed: u64| {
             tracing::warn!(
                 suppressed,
                 module,
                 place,
                 "suppressed repetitions of a line; see above"
             );
-        };
-        self.0.lock().entry(metadata.callsite()).or_default().admit(report)
+        })
     }
 }

@@ -17,7 +17,6 @@ mod work_dir;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::{Error, Verdict};
 use clap::{Args, ValueEnum, value_parser};
 use outrigger_cluster::internals::Signals;
 use outrigger_node::internals::build_runtime;
@@ -27,6 +26,7 @@ use self::story::Story;
 use self::victim::{Kill, Victim};
 use self::work_dir::WorkDir;
 use crate::load::rows::{Input, OnMalformed, airports};
+use crate::{Error, Verdict};
 
 const ACK_LOG: &str = "acks.jsonl";
 /// Time under load before the kill, and after the failover.
@@ -153,7 +153,7 @@ impl Demo {
         let program = std::env::current_exe();
 
         // Without mirrors, a primary that a busy machine delays would shut the whole cluster down.
-        let patience =
+        let probe_timeout =
             if self.mirroring == Mirrors::None { "fts_probe_timeout = '10s'" } else { "" };
         let spec = ClusterSpec {
             program: program.map_err(|cause| failed(cause.into()))?,
@@ -162,7 +162,7 @@ impl Demo {
             segments_per_host: self.segments_per_host,
             // All log is retained, so that the verification finds every record.
             keys: format!(
-                "mirroring = {:?}\nsegment_bytes = {}\nretain_bytes = {}\n{patience}",
+                "mirroring = {:?}\nsegment_bytes = {}\nretain_bytes = {}\n{probe_timeout}",
                 self.mirroring.as_str(),
                 8 << 20,
                 1_u64 << 50
@@ -175,16 +175,17 @@ impl Demo {
     }
 
     fn choose_kill(&self) -> Result<Kill, Error> {
-        let refused = |cause: &str| Error::Option { option: "--kill", cause: cause.to_owned() };
         let is_mirrored = self.mirroring != Mirrors::None;
         match self.kill {
             None if is_mirrored => Ok(Kill::Host),
             None => Ok(Kill::Primary),
-            Some(Kill::Host | Kill::Mirror) if !is_mirrored => Err(refused(
+            Some(Kill::Host | Kill::Mirror) if !is_mirrored => Err(Error::option(
+                "--kill",
                 "with --mirroring none only a primary, the coordinator or the standby can be \
                  killed",
             )),
-            Some(Kill::Coordinator) if self.hosts < 3 => Err(refused(
+            Some(Kill::Coordinator) if self.hosts < 3 => Err(Error::option(
+                "--kill",
                 "with fewer than 3 hosts no majority of voters is certain to survive, so no \
                  standby is activated; use --hosts 3",
             )),

@@ -117,16 +117,14 @@ impl Summary {
 
     /// Returns the figures that the story does not tell.
     pub(super) fn measurements(&self) -> String {
-        let millis =
-            |value: Option<u64>| value.map_or("-".to_owned(), |millis| format!("{millis} ms"));
         let p50 = self.commit_p50_us;
         let p99 = self.commit_p99_us;
         let memory = self.peak_memory_bytes.iter();
         let memory: Vec<_> =
             memory.map(|(name, bytes)| format!("{name} {} MiB", bytes >> 20)).collect();
         let lines = [
-            ("detected after", millis(self.detect_ms)),
-            ("p99 around the kill", millis(self.stall_p99_ms)),
+            ("detected after", millis_or_dash(self.detect_ms)),
+            ("p99 around the kill", millis_or_dash(self.stall_p99_ms)),
             ("commit", format!("p50 {p50} us, p99 {p99} us")),
             ("missed by replicas", format!("{} bytes", self.missed_bytes)),
             ("sent to recover", format!("{} bytes", self.recover_bytes)),
@@ -166,6 +164,10 @@ pub(super) fn percentile<'a>(acks: impl Iterator<Item = &'a Ack>, rank: usize) -
     let mut times: Vec<_> = acks.map(|ack| ack.acked_at - ack.started_at).collect();
     times.sort_unstable();
     times.get((times.len() * rank).div_ceil(100).checked_sub(1)?).copied()
+}
+
+fn millis_or_dash(millis: Option<u64>) -> String {
+    millis.map_or("-".to_owned(), |millis| format!("{millis} ms"))
 }
 
 pub(super) fn millis(time: Duration) -> u64 {

@@ -14,7 +14,7 @@ use outrigger_wal::ShardId;
 use rustix::process::Signal;
 
 use super::report::Summary;
-use super::victim::{Kill, Victim};
+use super::victim::{Kill, Victim, instances_on};
 use super::{ACK_LOG, Demo, LOAD_TIME, MAX_WAIT, Mirrors};
 use crate::load::ack_log::{Ack, AckLog};
 use crate::output::{print_json, print_line};
@@ -65,13 +65,11 @@ impl Story<'_> {
             self.fail_over(acks, &mut summary).await?;
         }
 
-        let coordinators = self.cluster.coordinators.join(",");
-        let dir = &self.cluster.spec.dir;
         if self.options.keep {
             let file = self.cluster.file().display().to_string();
             self.cluster.run(&["start", "--cluster", &file]).await?;
-            summary.coordinator = Some(coordinators.clone());
-            summary.dir = Some(dir.clone());
+            summary.coordinator = Some(self.cluster.coordinators.join(","));
+            summary.dir = Some(self.cluster.spec.dir.clone());
             summary.tls = self.cluster.certificate();
         }
 
@@ -82,26 +80,30 @@ impl Story<'_> {
         self.detail(summary.measurements())?;
         self.say(summary.proof())?;
         if self.options.keep {
-            let acks = dir.join(ACK_LOG);
-            self.say(format!(
-                "\nThe cluster is up until Ctrl-C; {} lists the rows.",
-                acks.display()
-            ))?;
-            if let Some(tls) = &summary.tls {
-                self.say(format!("  export OUTRIGGER_TLS={}", tls.display()))?;
-            }
-
-            self.say(format!("  outrigger state --coordinator {coordinators}"))?;
-            self.say(format!("  outrigger kv get KEY --coordinator {coordinators}"))?;
+            self.explain_kept_cluster(&summary)?;
         }
-
         Ok(summary.is_good())
     }
 
+    /// Tells the user how to work with the cluster of `--keep`.
+    fn explain_kept_cluster(&self, summary: &Summary) -> Result<(), Error> {
+        let acks = self.cluster.spec.dir.join(ACK_LOG);
+        self.say(format!("\nThe cluster is up until Ctrl-C; {} lists the rows.", acks.display()))?;
+        if let Some(tls) = &summary.tls {
+            self.say(format!("  export OUTRIGGER_TLS={}", tls.display()))?;
+        }
+
+        let coordinators = self.cluster.coordinators.join(",");
+        self.say(format!("  outrigger state --coordinator {coordinators}"))?;
+        self.say(format!("  outrigger kv get KEY --coordinator {coordinators}"))
+    }
+
+    /// Prints a line of the story, which `--json` leaves out.
     pub(super) fn say(&self, text: impl Display) -> Result<(), Error> {
         if self.options.json { Ok(()) } else { Ok(print_line(format_args!("{text}"))?) }
     }
 
+    /// Prints a line only with `--verbose`.
     pub(super) fn detail(&self, text: impl Display) -> Result<(), Error> {
         if self.options.verbose { self.say(text) } else { Ok(()) }
     }
@@ -128,13 +130,12 @@ impl Story<'_> {
         let width = (3 * usize::from(spec.segments_per_host)).max(12);
         self.say(format!("  host  {:width$}  mirrors of", "primaries of"))?;
         for host in &layout.hosts {
-            let here =
-                || layout.instances.iter().filter(|placed| placed.location.host == host.name);
             let [primaries, mirrors] = [Role::Primary, Role::Mirror].map(|role| {
-                let data = here().filter(|placed| placed.shard != CATALOG && placed.role == role);
+                let data = instances_on(layout, &host.name)
+                    .filter(|placed| placed.shard != CATALOG && placed.role == role);
                 list(data.map(|placed| placed.shard))
             });
-            let catalog = here()
+            let catalog = instances_on(layout, &host.name)
                 .find(|placed| placed.shard == CATALOG)
                 .map_or("", |placed| kind(CATALOG, placed.role));
             let line =
@@ -176,14 +177,17 @@ impl Story<'_> {
 
         let largest = rows.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0);
         let most_rows = (MAX_BATCH_BYTES / largest.max(1)).clamp(1, MAX_BATCH_ROWS);
-        let add = |(shard, rows): (ShardId, Vec<Row>)| {
+
+        let mut writers = Vec::new();
+        for (shard, rows) in by_shard {
             let batch_rows = rows.len().div_ceil(INPUT_REQUESTS).min(most_rows);
             let batches: Vec<_> = rows.chunks(batch_rows).map(<[_]>::to_vec).collect();
             let pause = time / u32::try_from(batches.len())?;
             let batches = Box::new(batches.into_iter());
-            load.add(&self.cluster, Writer { shard, path: WritePath::Routed, pause, batches })
-        };
-        by_shard.into_iter().map(add).collect()
+            let writer = Writer { shard, path: WritePath::Routed, pause, batches };
+            writers.push(load.add(&self.cluster, writer)?);
+        }
+        Ok(writers)
     }
 
     /// Adds a steady writer to each shard, and lets them all write for a while.
@@ -233,9 +237,14 @@ impl Story<'_> {
         killed_at: u64,
     ) -> Result<Option<u64>, Error> {
         let history = self.cluster.history().await?;
-        let first = |dbid| history.iter().find(|row| row.dbid == dbid && row.at >= killed_at);
-        let times: Option<Vec<_>> = dbids.map(|dbid| Some(first(dbid)?.at)).collect();
-        Ok(times.and_then(|times| times.into_iter().max()).map(|time| (time - killed_at) / 1000))
+
+        let mut latest = None;
+        for dbid in dbids {
+            let first = history.iter().find(|row| row.dbid == dbid && row.at >= killed_at);
+            let Some(first) = first else { return Ok(None) };
+            latest = latest.max(Some(first.at));
+        }
+        Ok(latest.map(|time| (time - killed_at) / 1000))
     }
 
     /// Stops the load and the cluster, and looks for every acknowledged row.

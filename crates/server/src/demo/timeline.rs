@@ -14,21 +14,27 @@ pub(super) fn render(commits: &[Duration], killed_at: Duration, pause: Duration)
     let steps = pause.as_millis().div_ceil((STEP * BARS_OF_PAUSE).as_millis());
     let step = STEP * u32::try_from(steps).unwrap_or(1).max(1);
 
-    // The times are shifted, so that the first bar cannot begin before zero.
-    let count = |bar: u32| {
-        let span = killed_at + step * bar..killed_at + step * (bar + 1);
-        commits.iter().filter(|time| span.contains(&(**time + step * BARS_BEFORE_KILL))).count()
-    };
-    let most = (0..BARS).map(count).max().unwrap_or(0).max(1);
-    let line = |bar: u32| {
+    let counts: Vec<_> =
+        (0..BARS).map(|bar| count_commits(commits, killed_at, step, bar)).collect();
+    let most = counts.iter().copied().max().unwrap_or(0).max(1);
+
+    let mut lines = Vec::new();
+    for (bar, count) in (0..BARS).zip(counts) {
         let seconds = step.as_secs_f64() * (f64::from(bar) - f64::from(BARS_BEFORE_KILL));
-        let rate = count(bar) as f64 / step.as_secs_f64();
-        let blocks = "\u{2587}".repeat((count(bar) * WIDTH).div_ceil(most));
         let label =
             if bar == BARS_BEFORE_KILL { "kill".to_owned() } else { format!("{seconds:+.1} s") };
-        format!("  {label:>7} {rate:5.0}  {blocks}").trim_end().to_owned()
-    };
-    (0..BARS).map(line).collect::<Vec<_>>().join("\n")
+        let rate = count as f64 / step.as_secs_f64();
+        let blocks = "\u{2587}".repeat((count * WIDTH).div_ceil(most));
+        lines.push(format!("  {label:>7} {rate:5.0}  {blocks}").trim_end().to_owned());
+    }
+    lines.join("\n")
+}
+
+/// Counts the commits that fall into a bar, which is `step` long.
+fn count_commits(commits: &[Duration], killed_at: Duration, step: Duration, bar: u32) -> usize {
+    // The times are shifted, so that the first bar cannot begin before zero.
+    let span = killed_at + step * bar..killed_at + step * (bar + 1);
+    commits.iter().filter(|time| span.contains(&(**time + step * BARS_BEFORE_KILL))).count()
 }
 
 #[cfg(test)]

@@ -61,15 +61,11 @@ impl Story<'_> {
     /// Returns why the cluster has shut down, once no instance with data is running.
     async fn shutdown_reason(&self) -> Result<String, Error> {
         let state = self.cluster.state().await?;
-        let is_running =
-            state.instances.iter().filter(|instance| instance.row.shard != CATALOG).any(
-                |instance| {
-                    matches!(
-                        instance.process,
-                        Some(ProcessState::Running { .. } | ProcessState::Starting)
-                    )
-                },
-            );
+        let mut segments = state.instances.iter().filter(|instance| instance.row.shard != CATALOG);
+        let is_running = segments.any(|instance| {
+            matches!(instance.process, Some(ProcessState::Running { .. } | ProcessState::Starting))
+        });
+
         match state.run_state {
             ClusterRunState::ShutDown { reason } if !is_running => Ok(reason),
             _ => Err("the cluster is still running".into()),

@@ -3,11 +3,12 @@
 //! A killed host runs neither coordinator nor standby. A single process is killed on such a host
 //! too, if there is one.
 
-use crate::Error;
 use clap::ValueEnum;
 use outrigger_cluster::internals::placement::{CATALOG, Layout, PlacedInstance, Role};
 use outrigger_wal::ShardId;
 use serde::Serialize;
+
+use crate::Error;
 
 /// Part of the cluster that is killed under load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum, Serialize)]
@@ -47,33 +48,24 @@ impl Victim {
     /// # Errors
     /// If the cluster has no such instance.
     pub(super) fn choose(kill: Kill, layout: &Layout) -> Result<Self, Error> {
-        let has_catalog = |host: &str| {
-            layout
-                .instances
-                .iter()
-                .any(|placed| placed.shard == CATALOG && placed.location.host == host)
-        };
-        let data_host = layout.hosts.iter().find(|host| !has_catalog(&host.name));
-        let refused = |cause: &str| Error::Option { option: "--kill", cause: cause.to_owned() };
+        let data_host = layout.hosts.iter().find(|host| !has_catalog(layout, &host.name));
         let host = data_host.or(layout.hosts.last()).map_or("", |host| &host.name);
-        let on_host = || layout.instances.iter().filter(|placed| placed.location.host == host);
-        let segment =
-            |role| on_host().find(|placed| placed.role == role && placed.shard != CATALOG);
 
         let killed: Vec<_> = match kill {
             Kill::Host if data_host.is_none() => {
-                return Err(refused(
-                    "a host without coordinator and standby requires --hosts 3 or more",
-                ));
+                let cause = "a host without coordinator and standby requires --hosts 3 or more";
+                return Err(Error::option("--kill", cause));
             }
-            Kill::Host => on_host().cloned().collect(),
-            Kill::Primary => Vec::from_iter(segment(Role::Primary).cloned()),
-            Kill::Mirror => Vec::from_iter(segment(Role::Mirror).cloned()),
+            Kill::Host => instances_on(layout, host).cloned().collect(),
+            Kill::Primary => Vec::from_iter(first_segment(layout, host, Role::Primary)),
+            Kill::Mirror => Vec::from_iter(first_segment(layout, host, Role::Mirror)),
             Kill::Coordinator => Vec::from_iter(layout.replica(CATALOG, Role::Primary).cloned()),
             Kill::Standby => Vec::from_iter(layout.replica(CATALOG, Role::Mirror).cloned()),
         };
 
-        let Some(first) = killed.first() else { return Err(refused("this cluster has none")) };
+        let Some(first) = killed.first() else {
+            return Err(Error::option("--kill", "this cluster has none"));
+        };
         Ok(Self { kill, host: first.location.host.clone(), killed })
     }
 
@@ -100,6 +92,23 @@ impl Victim {
         }
         layout.segments(Role::Primary).iter().map(|placed| placed.shard).collect()
     }
+}
+
+pub(super) fn instances_on<'a>(
+    layout: &'a Layout,
+    host: &'a str,
+) -> impl Iterator<Item = &'a PlacedInstance> {
+    layout.instances.iter().filter(move |placed| placed.location.host == host)
+}
+
+fn has_catalog(layout: &Layout, host: &str) -> bool {
+    instances_on(layout, host).any(|placed| placed.shard == CATALOG)
+}
+
+fn first_segment(layout: &Layout, host: &str, role: Role) -> Option<PlacedInstance> {
+    instances_on(layout, host)
+        .find(|placed| placed.role == role && placed.shard != CATALOG)
+        .cloned()
 }
 
 #[cfg(test)]

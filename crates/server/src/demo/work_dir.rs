@@ -4,9 +4,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::Error;
 use outrigger_wal::internals::disk::remove_all;
 
+use crate::Error;
 use crate::output::print_error;
 
 #[derive(Debug)]
@@ -23,19 +23,20 @@ impl WorkDir {
             Some(dir) => dir.to_owned(),
             None => std::env::temp_dir().join(format!("outrigger-demo-{}", std::process::id())),
         };
-        let failed = |cause| Error::file("cannot be made", &path, cause);
 
         // A relative path would mean another directory to the instances, which have other working
         // directories.
-        let path = std::path::absolute(&path).map_err(failed)?;
-        let failed = |cause| Error::file("cannot be made", &path, cause);
-        let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
-        let created: Vec<_> = path.ancestors().take_while(missing).map(Path::to_owned).collect();
+        let path = std::path::absolute(&path).map_err(|cause| cannot_create(&path, cause))?;
+        let created: Vec<_> = path
+            .ancestors()
+            .take_while(|path| !path.as_os_str().is_empty() && !path.exists())
+            .map(Path::to_owned)
+            .collect();
 
-        std::fs::create_dir_all(&path).map_err(failed)?;
+        std::fs::create_dir_all(&path).map_err(|cause| cannot_create(&path, cause))?;
 
         // Checked even if the path did not exist: `new/..` is a directory with other files.
-        if std::fs::read_dir(&path).map_err(failed)?.next().is_some() {
+        if std::fs::read_dir(&path).map_err(|cause| cannot_create(&path, cause))?.next().is_some() {
             return Err(Error::path(path, "is not empty", "name an empty or new directory"));
         }
         Ok(Self { path, keep, created })
@@ -63,6 +64,10 @@ impl WorkDir {
         }
         self.created.iter().try_for_each(std::fs::remove_dir)
     }
+}
+
+fn cannot_create(path: &Path, cause: std::io::Error) -> Error {
+    Error::file("cannot be made", path, cause)
 }
 
 /// Returns whether the demo gives this name. Its user may add other files while it runs.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A coordinator that takes longer than this counts as lost.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Watches the cluster. It returns only if the cluster refuses the very first question, and then
 /// with the reason. The gateway may start before its cluster, so nothing else ends it.
@@ -32,15 +32,16 @@ pub(super) async fn watch(client: &Client) -> String {
 #[derive(Default)]
 struct Outage {
     since: Option<Instant>,
-    has_reason: bool,
+    has_logged_reason: bool,
 }
 
 impl Outage {
     async fn probe(&mut self, client: &Client) -> Result<(), ClientError> {
         let asked = Instant::now();
         let mut question = pin!(client.bucket_owners());
-        let answer = match timeout(PATIENCE, &mut question).await {
+        let answer = match timeout(PROBE_TIMEOUT, &mut question).await {
             Ok(answer) => answer,
+            // The outage is logged now, but only the answer will tell its reason.
             Err(_) => {
                 self.begin(asked);
                 question.await
@@ -49,7 +50,8 @@ impl Outage {
 
         if let Err(error) = answer {
             self.begin(asked);
-            if !std::mem::replace(&mut self.has_reason, true) {
+            if !self.has_logged_reason {
+                self.has_logged_reason = true;
                 tracing::warn!("requests fail until the cluster is back: {error}");
             }
             return Err(error);

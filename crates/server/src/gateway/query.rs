@@ -3,13 +3,14 @@
 //! Keys travel here and not in the path, where clients would turn `a/../b` into `b`. The usual
 //! parsers accept a stray `%` and replace bytes that are not UTF-8, which also changes a key.
 
+use anyhow::bail;
 use bytes::Bytes;
 
 /// Returns the value of each of these parameters. Any other parameter is an error.
 pub(super) fn parse<const N: usize>(
     query: &str,
     names: [&str; N],
-) -> Result<[Option<Bytes>; N], String> {
+) -> anyhow::Result<[Option<Bytes>; N]> {
     let mut values = [const { None }; N];
     if query.is_empty() {
         return Ok(values);
@@ -17,18 +18,18 @@ pub(super) fn parse<const N: usize>(
 
     for parameter in query.split('&') {
         let Some((name, value)) = parameter.split_once('=') else {
-            return Err(format!("the parameter {parameter:?} has no value; write & as %26"));
+            bail!("the parameter {parameter:?} has no value; write & as %26");
         };
         let Some((_, slot)) = names.iter().zip(&mut values).find(|(known, _)| **known == name)
         else {
-            return Err(format!("unknown parameter {name:?}; expected {}", names.join(" or ")));
+            bail!("unknown parameter {name:?}; expected {}", names.join(" or "));
         };
         let Some(value) = decode(value) else {
-            return Err(format!("{name} has a % without two hexadecimal digits; write % as %25"));
+            bail!("{name} has a % without two hexadecimal digits; write % as %25");
         };
 
         if slot.replace(value).is_some() {
-            return Err(format!("{name} is given twice"));
+            bail!("{name} is given twice");
         }
     }
     Ok(values)
@@ -50,14 +51,19 @@ fn decode(text: &str) -> Option<Bytes> {
     let mut decoded = Vec::new();
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
         decoded.push(match byte {
             b'+' => b' ',
-            b'%' => u8::try_from(digit()? * 16 + digit()?).ok()?,
+            b'%' => {
+                u8::try_from(hex_digit(bytes.next()?)? * 16 + hex_digit(bytes.next()?)?).ok()?
+            }
             byte => byte,
         });
     }
     Some(decoded.into())
+}
+
+fn hex_digit(byte: u8) -> Option<u32> {
+    char::from(byte).to_digit(16)
 }
 
 #[cfg(test)]
@@ -67,6 +73,6 @@ mod tests {
     #[test]
     fn every_byte_of_a_key_survives_its_encoding() {
         let key: Bytes = (0..=u8::MAX).collect();
-        assert_eq!(parse(&format!("key={}", encode(&key)), ["key"]), Ok([Some(key)]));
+        assert_eq!(parse(&format!("key={}", encode(&key)), ["key"]).unwrap(), [Some(key)]);
     }
 }

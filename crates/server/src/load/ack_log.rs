@@ -35,8 +35,8 @@ pub(crate) struct AckLog {
 impl AckLog {
     /// Creates the file, or replaces an earlier ack log.
     pub(crate) fn create(path: &Path) -> Result<Self, Error> {
-        let is_ack = |line: &str| serde_json::from_str::<Ack>(line).is_ok();
-        let file = crate::output_file::create(path, is_ack)?;
+        let file =
+            crate::output_file::create(path, |line| serde_json::from_str::<Ack>(line).is_ok())?;
         Ok(Self { path: path.to_owned(), file, buffer: Vec::new() })
     }
 

@@ -1,4 +1,8 @@
-//! Loads rows from a CSV file, and logs what was acknowledged.
+//! `outrigger kv load`: stores the rows of a CSV file or an export.
+//!
+//! [`rows`] checks and encodes the file, [`mod@run`] writes the rows, and [`ack_log`] records those that
+//! were committed. This module connects them, and reports the progress and the result. After Ctrl-C
+//! no more rows are sent, but the writes in flight are awaited, so that their outcome is known.
 
 pub(crate) mod ack_log;
 pub(crate) mod rate_limiter;
@@ -6,17 +10,17 @@ mod read_ahead;
 pub(crate) mod rows;
 pub(crate) mod run;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use ack_log::AckLog;
+use ack_log::{Ack, AckLog};
 use indicatif::{ProgressBar, ProgressStyle};
 use outrigger_cluster::internals::Signals;
 use outrigger_kv::Client;
 use rate_limiter::RateLimiter;
 use rows::{Input, Row};
+use run::{LoadControl, LoadReport};
 
 use crate::{Error, Verdict, output};
 
@@ -42,68 +46,42 @@ pub(crate) async fn load_file(
     options: &LoadOptions,
 ) -> Result<Verdict, Error> {
     let mut signals = Signals::new()?;
-    let acks = options.ack_log.as_deref().map(AckLog::create).transpose()?.map(RefCell::new);
-    let progress = progress_bar(input.rows);
-    let stopped = AtomicBool::new(false);
-
-    let on_ack = |ack: ack_log::Ack| {
-        progress.inc(1);
-        match &acks {
-            Some(acks) => acks.borrow_mut().append(&ack),
-            None => Ok(()),
-        }
+    let acks = Acknowledgements {
+        log: options.ack_log.as_deref().map(AckLog::create).transpose()?.map(RefCell::new),
+        progress: progress_bar(input.rows),
     };
-    let flush = || match &acks {
-        Some(acks) => acks.borrow_mut().flush(),
-        None => Ok(()),
-    };
-    let control = || {
-        if stopped.load(Ordering::Relaxed) {
-            run::LoadControl::Stop
-        } else {
-            run::LoadControl::Continue
-        }
-    };
+    let control = Cell::new(LoadControl::Continue);
 
     let began = Instant::now();
     let rate_limiter = RateLimiter::new(options.rate);
-    let loading = run::run(client, rows, options.in_flight, rate_limiter, control, on_ack);
+    let loading = run::run(
+        client,
+        rows,
+        options.in_flight,
+        rate_limiter,
+        || control.get(),
+        |ack| acks.record(&ack),
+    );
     let mut loading = std::pin::pin!(loading);
     let mut flush_ticks = tokio::time::interval(FLUSH_INTERVAL);
     let result = loop {
         tokio::select! {
             result = &mut loading => break result,
-            _ = flush_ticks.tick() => flush()?,
-            _ = signals.next() => stopped.store(true, Ordering::Relaxed),
+            _ = flush_ticks.tick() => acks.flush()?,
+            _ = signals.next() => control.set(LoadControl::Stop),
         }
     };
 
     // Acknowledged rows belong in the ack log even if the load failed.
-    let flushed = flush();
-    progress.finish_and_clear();
-
+    let flushed = acks.flush();
+    acks.progress.finish_and_clear();
     let result = result?;
     flushed?;
 
-    let seconds = began.elapsed().as_secs_f64();
-    let summary = serde_json::json!({
-        "rows": input.rows,
-        "committed": result.acked,
-        "duplicates": input.duplicates,
-        "in_doubt": result.in_doubt,
-        "left_out": input.first_malformed,
-    });
-
-    let text = format!(
-        "{} of {} rows committed in {seconds:.1} s, {} with a key that an earlier row has, {} in \
-         doubt",
-        result.acked, input.rows, input.duplicates, result.in_doubt
-    );
-    output::print_answer(options.json, &summary, &text)?;
-
-    if stopped.load(Ordering::Relaxed) {
-        let note = "all rows that had been sent are decided".to_owned();
-        return Err(Error::Interrupted { left: note });
+    print_summary(&input, &result, began.elapsed(), options.json)?;
+    if control.get() == LoadControl::Stop {
+        let left = "all rows that had been sent are decided".to_owned();
+        return Err(Error::Interrupted { left });
     }
 
     if !options.json {
@@ -119,6 +97,53 @@ pub(crate) async fn load_file(
         }
         None => Ok(Verdict::Good),
     }
+}
+
+/// Where committed rows are counted and recorded. The load and the timer that flushes the log take
+/// turns on one thread.
+struct Acknowledgements {
+    log: Option<RefCell<AckLog>>,
+    progress: ProgressBar,
+}
+
+impl Acknowledgements {
+    fn record(&self, ack: &Ack) -> Result<(), Error> {
+        self.progress.inc(1);
+        match &self.log {
+            Some(log) => log.borrow_mut().append(ack),
+            None => Ok(()),
+        }
+    }
+
+    fn flush(&self) -> Result<(), Error> {
+        match &self.log {
+            Some(log) => log.borrow_mut().flush(),
+            None => Ok(()),
+        }
+    }
+}
+
+fn print_summary(
+    input: &Input,
+    result: &LoadReport,
+    elapsed: Duration,
+    json: bool,
+) -> Result<(), Error> {
+    let seconds = elapsed.as_secs_f64();
+    let summary = serde_json::json!({
+        "rows": input.rows,
+        "committed": result.acked,
+        "duplicates": input.duplicates,
+        "in_doubt": result.in_doubt,
+        "left_out": input.first_malformed,
+    });
+
+    let text = format!(
+        "{} of {} rows committed in {seconds:.1} s, {} with a key that an earlier row has, {} in \
+         doubt",
+        result.acked, input.rows, input.duplicates, result.in_doubt
+    );
+    output::print_answer(json, &summary, &text)
 }
 
 /// Returns a bar on standard error, if that is a terminal. It is removed when it is dropped.

@@ -1,8 +1,9 @@
-//! Rows of an export, or of a CSV file, in which the value is a JSON object of all columns.
+//! Reads the rows of an export or a CSV file. The value of a CSV row is a JSON object of all its
+//! columns.
 //!
-//! The whole file is checked before the first row is returned. So a malformed file stores nothing,
-//! unless its malformed rows are to be left out. Rows come in the file's order, and strings stay as
-//! they are in the file.
+//! The file is read twice, because it is checked to its end before the first row is stored. So a
+//! malformed file stores nothing, unless its malformed rows are to be left out. Rows come in the
+//! file's order, and strings stay as they are in the file.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -33,6 +34,7 @@ pub(crate) struct Input {
     labels: Vec<String>,
     /// Size of the JSON object of a row whose values are empty.
     frame_bytes: usize,
+    /// The index of the column that holds the key.
     key: usize,
     on_malformed: OnMalformed,
     pub(crate) rows: u64,
@@ -119,42 +121,49 @@ impl Input {
             first_malformed: Vec::new(),
         };
 
-        let is_exported = |line: &str| line == EXPORT_END_MARK || parse_export_line(line).is_some();
-        input.is_export &=
-            input.reader()?.headers().is_ok_and(|header| is_exported(header.as_slice()));
-
+        // A CSV file may have a column called `key` too, so the first line decides.
         if input.is_export {
-            return Ok(input);
+            let mut reader = input.reader()?;
+            input.is_export = reader.headers().is_ok_and(|line| begins_export(line.as_slice()));
         }
-
-        let mut reader = input.reader()?;
-        let header = reader.headers().map_err(|error| input.malformed(&error))?;
-        input.columns = header.iter().map(str::to_owned).collect();
-
-        let rows_error = |line, cause| Error::Rows { input: input.name.clone(), line, cause };
-        if input.columns.iter().all(String::is_empty) {
-            return Err(rows_error(0, "is empty; its first line must name the columns".to_owned()));
+        if !input.is_export {
+            input.read_columns(key)?;
         }
-
-        let mut seen = HashSet::new();
-        if let Some(twice) = input.columns.iter().find(|column| !seen.insert(column.as_str())) {
-            return Err(rows_error(1, format!("two columns are called {twice:?}; rename one")));
-        }
-        let Some(index) = input.columns.iter().position(|column| column == key) else {
-            let columns = input.columns.join(", ");
-            return Err(rows_error(
-                1,
-                format!("no column {key:?} for --key; the columns are {columns}"),
-            ));
-        };
-
-        input.key = index;
-        let label = |column| format!(",{}:", serde_json::Value::from(column));
-        input.labels = input.columns.iter().map(|column| label(column.as_str())).collect();
-        input.frame_bytes = input.labels.iter().map(|label| label.len() + 2).sum::<usize>() + 1;
         Ok(input)
     }
 
+    /// Reads the header of a CSV file, and prepares the JSON text that all its rows share.
+    fn read_columns(&mut self, key: &str) -> Result<(), Error> {
+        let mut reader = self.reader()?;
+        let header = reader.headers().map_err(|error| self.malformed(&error))?;
+        self.columns = header.iter().map(str::to_owned).collect();
+        if self.columns.iter().all(String::is_empty) {
+            let cause = "is empty; its first line must name the columns".to_owned();
+            return Err(self.error(None, cause));
+        }
+
+        let mut seen = HashSet::new();
+        if let Some(twice) = self.columns.iter().find(|column| !seen.insert(column.as_str())) {
+            return Err(
+                self.error(Some(1), format!("two columns are called {twice:?}; rename one"))
+            );
+        }
+
+        let Some(index) = self.columns.iter().position(|column| column == key) else {
+            let columns = self.columns.join(", ");
+            let cause = format!("no column {key:?} for --key; the columns are {columns}");
+            return Err(self.error(Some(1), cause));
+        };
+        self.key = index;
+
+        let names = self.columns.iter().map(|column| serde_json::Value::from(column.as_str()));
+        self.labels = names.map(|name| format!(",{name}:")).collect();
+        // Each value adds two quotes, and the object ends with a brace.
+        self.frame_bytes = self.labels.iter().map(|label| label.len() + 2).sum::<usize>() + 1;
+        Ok(())
+    }
+
+    /// Reads all rows, and counts them.
     fn check(mut self) -> Result<Self, Error> {
         let mut keys = HashSet::new();
         let mut rows = 0;
@@ -204,27 +213,22 @@ impl Input {
     }
 
     fn bytes_from(&self, offset: u64) -> Result<Box<dyn Read + Send>, Error> {
-        Ok(match &self.source {
+        match &self.source {
             Source::Text(text) => {
                 let mut bytes = Cursor::new(*text);
                 bytes.set_position(offset);
-                Box::new(bytes)
+                Ok(Box::new(bytes))
             }
-            Source::File(path) => {
-                let unreadable = |cause| Error::file("cannot be read", path, cause);
-                let mut file = File::open(path).map_err(unreadable)?;
-                if !file.metadata().map_err(unreadable)?.is_file() {
-                    return Err(Error::path(
-                        path,
-                        "is not a regular file",
-                        "it has to be read twice, so put the rows into a file",
-                    ));
-                }
-
-                file.seek(SeekFrom::Start(offset)).map_err(unreadable)?;
-                Box::new(file)
-            }
-        })
+            Source::File(path) => match open_regular_file(path, offset) {
+                Ok(Some(file)) => Ok(Box::new(file)),
+                Ok(None) => Err(Error::path(
+                    path,
+                    "is not a regular file",
+                    "it has to be read twice, so put the rows into a file",
+                )),
+                Err(cause) => Err(Error::file("cannot be read", path, cause)),
+            },
+        }
     }
 
     fn row_error(&self, error: &csv::Error) -> RowError {
@@ -255,14 +259,21 @@ impl Input {
 
     /// Returns the error of the row at this position.
     fn error_at(&self, position: Option<&csv::Position>, cause: String) -> Error {
-        // The position lies before empty lines, and between the two bytes of a CRLF.
-        let line = position.map_or(0, |position| {
-            let bytes = self.bytes_from(position.byte()).into_iter();
-            let bytes = bytes.flat_map(|bytes| BufReader::new(bytes).bytes().map_while(Result::ok));
-            let line_ends = bytes.take_while(|byte| matches!(byte, b'\r' | b'\n'));
-            usize::try_from(position.line()).unwrap_or(0)
-                + line_ends.filter(|end| *end == b'\n').count()
-        });
+        self.error(position.map(|position| self.line_at(position)), cause)
+    }
+
+    /// Returns the line on which a row begins. Its position lies before empty lines, and between
+    /// the two bytes of a CRLF, so those are skipped.
+    fn line_at(&self, position: &csv::Position) -> usize {
+        let line = usize::try_from(position.line()).unwrap_or(0);
+        let Ok(rest) = self.bytes_from(position.byte()) else { return line };
+
+        let bytes = BufReader::new(rest).bytes().map_while(Result::ok);
+        let line_ends = bytes.take_while(|byte| matches!(byte, b'\r' | b'\n'));
+        line + line_ends.filter(|end| *end == b'\n').count()
+    }
+
+    fn error(&self, line: Option<usize>, cause: String) -> Error {
         Error::Rows { input: self.name.clone(), line, cause }
     }
 
@@ -271,6 +282,21 @@ impl Input {
         let name = self.columns.get(index).map(|name| format!(" ({name:?})"));
         format!("column {}{}", index + 1, name.unwrap_or_default())
     }
+}
+
+/// Returns whether the reader's first line is that of an export, which may be empty.
+fn begins_export(line: &str) -> bool {
+    line == EXPORT_END_MARK || parse_export_line(line).is_some()
+}
+
+/// Opens a file at `offset`; `None` if it is something else, such as a pipe.
+fn open_regular_file(path: &Path, offset: u64) -> std::io::Result<Option<File>> {
+    let mut file = File::open(path)?;
+    if !file.metadata()?.is_file() {
+        return Ok(None);
+    }
+    file.seek(SeekFrom::Start(offset))?;
+    Ok(Some(file))
 }
 
 /// Why a row cannot be returned.
@@ -325,20 +351,25 @@ impl Rows<'_> {
     }
 
     fn row(&self) -> Result<Row, Error> {
-        if self.input.is_export {
-            let cause = "is not a complete row of an export, or is too large";
-            return parse_export_line(self.record.as_slice())
-                .filter(|(key, value)| key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES)
-                .map(|(key, value)| Row { key, value })
-                .ok_or_else(|| self.input.error_at(self.record.position(), cause.to_owned()));
-        }
+        if self.input.is_export { self.exported_row() } else { self.csv_row() }
+    }
 
+    fn exported_row(&self) -> Result<Row, Error> {
+        let cause = "is not a complete row of an export, or is too large";
+        parse_export_line(self.record.as_slice())
+            .filter(|(key, value)| key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES)
+            .map(|(key, value)| Row { key, value })
+            .ok_or_else(|| self.input.error_at(self.record.position(), cause.to_owned()))
+    }
+
+    fn csv_row(&self) -> Result<Row, Error> {
         let key = self.record.get(self.input.key).unwrap_or_default();
         if key.len() > MAX_KEY_BYTES {
             let cause = format!("has {} bytes, a key {MAX_KEY_BYTES} at most", key.len());
             return Err(self.error_in(self.input.key, &cause));
         }
 
+        // Most rows need no escapes, and are copied without the encoder.
         let text = self.record.as_slice();
         let has_escapes = text.bytes().any(|byte| matches!(byte, ..b' ' | b'"' | b'\\'));
         let mut object = Vec::with_capacity(self.input.frame_bytes + text.len());
@@ -395,15 +426,15 @@ mod tests {
     use super::*;
     use outrigger_kv::internals::{row_to_json, to_export_line};
 
-    fn open(text: &[u8], key: &str) -> Result<Input, String> {
+    fn open(text: &[u8], key: &str) -> Result<Input, Error> {
         open_with(text, key, OnMalformed::Refuse)
     }
 
-    fn open_with(text: &[u8], key: &str, on_malformed: OnMalformed) -> Result<Input, String> {
+    fn open_with(text: &[u8], key: &str, on_malformed: OnMalformed) -> Result<Input, Error> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rows.csv");
         std::fs::write(&path, text).unwrap();
-        let input = Input::open(&path, key, on_malformed).map_err(|error| error.to_string())?;
+        let input = Input::open(&path, key, on_malformed)?;
         // Check the rows while the file exists.
         assert_eq!(input.rows().unwrap().count() as u64, input.rows);
         Ok(input)
@@ -445,7 +476,12 @@ mod tests {
         assert_eq!(open(b"", EXPORT_KEY).unwrap().rows, 0);
         assert_eq!(open(b"key,v\n1,2\n", EXPORT_KEY).unwrap().rows, 1, "a CSV file");
         for text in [&b"a\t1\nb\t2"[..], b"a\t1\nb"] {
-            assert!(open(text, EXPORT_KEY).unwrap_err().contains("line 2: is not a complete row"));
+            assert!(
+                open(text, EXPORT_KEY)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("line 2: is not a complete row")
+            );
         }
     }
 
@@ -473,7 +509,7 @@ mod tests {
             (b"k,v\n1,\xFF\n", "line 2: column 2 (\"v\") is not UTF-8"),
             (b"k,v\n1,2\n3,\xFF\n", "line 3: column 2 (\"v\") is not UTF-8"),
         ] {
-            let error = open(text, "k").unwrap_err();
+            let error = open(text, "k").unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -61,6 +61,22 @@ struct Queue {
     is_writing: bool,
 }
 
+impl Queue {
+    /// Removes as many rows as fit into one write, and at least one. The queue must not be empty.
+    fn take_next_write(&mut self) -> Vec<Row> {
+        let mut count = 0;
+        let mut bytes = 0;
+        for row in self.rows.iter().take(MAX_ROWS_PER_WRITE) {
+            bytes += row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES;
+            if bytes > MAX_BYTES_PER_WRITE {
+                break;
+            }
+            count += 1;
+        }
+        self.rows.drain(..count.max(1)).collect()
+    }
+}
+
 struct Loader<'a, A> {
     client: &'a Client,
     results: UnboundedSender<WriteResult>,
@@ -71,6 +87,7 @@ struct Loader<'a, A> {
     /// Rows of refused writes, and why the first one was refused.
     refused: VecDeque<Row>,
     refusal: Option<String>,
+    /// The rows that are queued or in flight, and the size of their values.
     open_rows: usize,
     open_bytes: usize,
     report: LoadReport,
@@ -129,9 +146,7 @@ pub(crate) async fn run(
         };
 
         // The rows of a write that failed stay open, and no further result may come.
-        while loader.is_writing()
-            && (loader.open_rows >= in_flight || loader.open_bytes >= MAX_OPEN_BYTES)
-        {
+        while loader.is_writing() && loader.is_full(in_flight) {
             loader.wait_result(&control).await?;
         }
 
@@ -172,6 +187,10 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         self.queues.values().any(|queue| queue.is_writing)
     }
 
+    fn is_full(&self, max_open_rows: usize) -> bool {
+        self.open_rows >= max_open_rows || self.open_bytes >= MAX_OPEN_BYTES
+    }
+
     async fn add(&mut self, row: Row) {
         let shard = self.owners.as_ref().map_or(0, |owners| owners.owner(&row.key));
         self.queues.entry(shard).or_default().rows.push_back(row);
@@ -186,16 +205,12 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         }
 
         queue.is_writing = true;
-        let mut bytes = 0_usize;
-        let fits = |row: &&Row| {
-            bytes += row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES;
-            bytes <= MAX_BYTES_PER_WRITE
-        };
-        let count = queue.rows.iter().take(MAX_ROWS_PER_WRITE).take_while(fits).count().max(1);
-        let rows: Vec<_> = queue.rows.drain(..count).collect();
+        let rows = queue.take_next_write();
+        let changes = rows
+            .iter()
+            .map(|row| Change::Put { key: row.key.clone(), value: row.value.clone() })
+            .collect();
 
-        let put = |row: &Row| Change::Put { key: row.key.clone(), value: row.value.clone() };
-        let changes = rows.iter().map(put).collect();
         let write = self.client.begin(changes).await;
         let results = self.results.clone();
         tokio::spawn(async move {
@@ -222,18 +237,8 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         }
 
         match result {
-            Ok(positions) => {
-                self.report.acked += positions.len() as u64;
-                self.open_rows -= rows.len();
-                self.open_bytes -= rows.iter().map(|row| row.value.len()).sum::<usize>();
-
-                for (position, row) in positions.into_iter().zip(rows) {
-                    let CommitPosition { shard, epoch, lsn, end } = position;
-                    let key = String::from_utf8_lossy(&row.key).into_owned();
-                    let value_crc32 = crc32fast::hash(&row.value);
-                    (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 })?;
-                }
-            }
+            Ok(positions) => self.acknowledge(rows, positions)?,
+            // Some of the rows may have moved to other shards, which `distribute` finds out.
             Err(ClientError::Refused(text) | ClientError::TooLong(text)) if rows.len() > 1 => {
                 self.refused.extend(rows);
                 self.refusal.get_or_insert(text);
@@ -261,6 +266,20 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
         }
 
         self.write_next(shard).await;
+        Ok(())
+    }
+
+    fn acknowledge(&mut self, rows: Vec<Row>, positions: Vec<CommitPosition>) -> Result<(), Error> {
+        self.report.acked += positions.len() as u64;
+        self.open_rows -= rows.len();
+        self.open_bytes -= rows.iter().map(|row| row.value.len()).sum::<usize>();
+
+        for (position, row) in positions.into_iter().zip(rows) {
+            let CommitPosition { shard, epoch, lsn, end } = position;
+            let key = String::from_utf8_lossy(&row.key).into_owned();
+            let value_crc32 = crc32fast::hash(&row.value);
+            (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 })?;
+        }
         Ok(())
     }
 
