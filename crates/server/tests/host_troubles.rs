@@ -322,7 +322,7 @@ fn init_warns_of_ephemeral_ports_and_refuses_an_address_that_a_host_lacks() {
 
     let output = cluster.ask("init cluster.toml -a").err;
     assert!(output.contains(&format!("on sdw1 may take port {port}")), "{output}");
-    assert!(output.contains("192.0.2.99 is no address of sdw2"), "{output}");
+    assert!(output.contains("192.0.2.99 is not an address of sdw2"), "{output}");
     assert!(!cluster.path("data/sdw1/coordinator").exists());
 }
 

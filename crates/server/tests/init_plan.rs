@@ -135,7 +135,10 @@ fn a_missing_standby_and_too_few_voters_are_noted() {
     let standby = "standby = { host = \"sdw1\", data_dir = \"/data/standby\" }\n";
     std::fs::write(&few, format!("{standby}{text}")).unwrap();
     let printed = dry_run(&few).ok();
-    assert!(printed.contains("note: with two hosts only the coordinator's votes"), "{printed}");
+    assert!(
+        printed.contains("note: with two hosts, only the coordinator's host has a vote"),
+        "{printed}"
+    );
 }
 
 #[test]

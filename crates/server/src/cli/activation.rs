@@ -2,10 +2,10 @@
 //!
 //! 1. The command finds the standby by asking the agents, because the coordinator may be gone.
 //! 2. If the standby was stopped with its cluster, its agent starts it.
-//! 3. The command sends [`Request::Activate`] to the standby itself, which asks the voters to record
-//!    it as the catalog's primary in a new epoch. That needs a majority of the votes, and a standby
-//!    that is in sync. So no change of the catalog is lost, and the old coordinator can commit no
-//!    further one.
+//! 3. The command sends [`Request::Activate`] to the standby itself, which asks the voters to
+//!    record it as the catalog's primary in a new epoch. That needs a majority of the votes, and a
+//!    standby that is in sync. So no change of the catalog is lost, and the old coordinator can
+//!    commit no further one.
 //! 4. The command waits until the standby answers as the coordinator.
 //!
 //! If either condition fails, only `--lost` helps. With it the command forces a recovery instead
@@ -39,13 +39,14 @@ pub(super) struct ActivateStandby {
     /// Force a recovery without these hosts, which must be off; the list may be empty
     #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', num_args = 0..=1)]
     lost: Option<Vec<String>>,
-    /// Replicas whose logs must not count, such as one that has followed a copied machine
+    /// Ignore the logs of these replicas, such as one that has replicated from a copied machine
     #[arg(long, value_name = "DBID[,DBID]", value_delimiter = ',', requires = "lost")]
     exclude: Vec<u16>,
-    /// Go on from replicas that are known to be out of sync; the commits that they lack are lost
+    /// Let replicas that are known to be out of sync become primaries; the commits that they lack
+    /// are lost
     #[arg(long, requires = "lost")]
     accept_data_loss: bool,
-    /// Let these contents begin without any rows, if they have no replica left
+    /// Let these contents (shards) start empty if they have no replica left
     #[arg(long, value_name = "N[,N]", value_delimiter = ',', requires = "lost")]
     begin_empty: Vec<u16>,
     /// Host of the new coordinator [default: that of the coordinator or the standby, else any]
@@ -116,7 +117,8 @@ impl ActivateStandby {
         };
 
         let Some(state) = self.await_state(&address).await else {
-            let text = format!("{text}; it does not serve yet: see `outrigger state`");
+            let text =
+                format!("{text}; the new coordinator does not serve yet: see `outrigger state`");
             return Err(Error::Partial(text));
         };
         let next = if state.run_state.is_running() { "" } else { "; next: `outrigger start`" };

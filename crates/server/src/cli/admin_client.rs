@@ -27,8 +27,8 @@ use super::page::Page;
 use crate::output::{confirm, print_answer, print_error, print_json, print_line};
 use crate::{Error, Verdict};
 
-const UNEXPECTED_ANSWER: &str = "the coordinator sent an unexpected answer; is it of another \
-                                 release?";
+const UNEXPECTED_ANSWER: &str =
+    "the coordinator sent an unexpected answer; does it run another release?";
 /// The name of the cluster in the plan of a command that concerns none.
 pub(super) const NO_CLUSTER: &str = "";
 /// Pause before a request is repeated.
@@ -41,8 +41,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limits.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct Timeouts {
-    /// Time limit in seconds: for an answer [default: 10], or without progress of a longer
-    /// operation [default: 60]
+    /// Seconds to wait for an answer [default: 10], or for a longer operation to make progress
+    /// [default: 60]
     #[arg(long, value_name = "SECONDS", global = true, value_parser = parse_seconds)]
     timeout: Option<Duration>,
 }
@@ -66,7 +66,7 @@ impl Timeouts {
 pub fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     match text.parse() {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => bail!("0.1 to 3600"),
+        _ => bail!("give 0.1 to 3600 seconds"),
     }
 }
 

@@ -216,7 +216,7 @@ impl Context {
     /// Returns the hosts of the cluster file, for a command that needs one.
     pub(super) fn hosts_of_file(&self) -> Result<Vec<Host>, Error> {
         let Some(file) = &self.file else {
-            return Err(Error::option("--cluster", "this needs the cluster file"));
+            return Err(Error::option("--cluster", "this command needs the cluster file"));
         };
         Ok(hosts_from_file(file)?.1.into_iter().map(|(_, row)| row).collect())
     }

@@ -1,4 +1,5 @@
-//! Drops root's privileges before a command touches the data of a service that runs as another user.
+//! Drops root's privileges before a command touches the data of a service that runs as another
+//! user.
 //!
 //! The service could not read what root writes there, and its user could redirect root's writes
 //! with a symbolic link. So the command executes itself again as that user.
@@ -32,8 +33,8 @@ pub(super) fn read_as_owner(file: &Path) -> Result<InstanceConfig, Error> {
 
 /// Runs this command again as the owner of a data directory, if root has started it.
 ///
-/// A directory that does not exist yet belongs to the owner of its nearest existing parent. One that
-/// is reached through a user's symbolic link belongs to that user, wherever the link leads.
+/// A directory that does not exist yet belongs to the owner of its nearest existing parent. One
+/// that is reached through a user's symbolic link belongs to that user, wherever the link leads.
 ///
 /// # Errors
 /// The owner cannot run this program.

@@ -30,8 +30,8 @@ pub(super) struct Expand {
     /// Cluster file that also lists the new hosts
     #[arg(value_name = "FILE.toml")]
     file: PathBuf,
-    /// Spread the mirrors of each new host over the other new hosts; without this they are placed as
-    /// `mirroring` in the file says
+    /// Spread the mirrors of each new host over the other new hosts; without this they are placed
+    /// as `mirroring` in the file says
     #[arg(long)]
     spread: bool,
     #[command(flatten)]

@@ -346,8 +346,8 @@ impl<'a> NewCoordinator<'a> {
         page.remark("done", format!("generation {} serves at {address}", plan.generation));
         for dbid in &outcome.diverged_replicas {
             let text = format!(
-                "warning: dbid {dbid} has commits that the chosen log lacks; it stays out, and \
-                 keeps its files"
+                "warning: dbid {dbid} has commits that the chosen log lacks; it stays excluded, \
+                 and keeps its files"
             );
             page.remark("warnings", text);
         }
@@ -361,7 +361,8 @@ impl<'a> NewCoordinator<'a> {
         if pairs(&state).iter().any(|pair| !pair.is_complete()) {
             page.remark(
                 "next",
-                "next: `outrigger state -e`, and `outrigger recover` for what is left",
+                "next: `outrigger state -e`, and `outrigger recover` for the replicas that are \
+                 still down",
             );
         }
         page.print(self.client.json)?;

@@ -30,12 +30,12 @@ pub(super) fn plan_page(plan: &ForcedRecoveryPlan) -> Page {
     let Instance { host, data_dir, .. } = &plan.coordinator;
     let mut page = Page::default();
     page.line(format!(
-        "plan: restart {} of its hosts as generation {}, with the coordinator on {host} in \
-         {data_dir}",
+        "plan: restart {} of the cluster's hosts as generation {}, with the coordinator on {host} \
+         in {data_dir}",
         plan.survivors.len(),
         plan.generation
     ));
-    page.line("the replica with the best log becomes the primary of each content");
+    page.line("the replica with the best log becomes the primary of each content (shard)");
     add_risks(&mut page, plan, "Contents that may lose commits");
     add_refill(&mut page, plan);
 
@@ -54,10 +54,11 @@ pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str)
 
     let rows = plan.at_risk.iter().map(|(shard, risk)| risk_row(*shard, risk));
     page.rule().rows("at_risk", title, AT_RISK, rows.collect());
-    page.line("any other content has all its replicas, and loses nothing");
+    page.line("all other contents still have all their replicas, and lose nothing");
     if plan.at_risk.values().any(|risk| risk.survivor == Survivor::InSync) {
         page.line(
-            "a replica in sync has every commit, unless the lost hosts went on without it later",
+            "a replica that was in sync has every commit, unless the lost hosts later committed \
+             without it",
         );
     }
 
@@ -135,7 +136,8 @@ fn add_refill_commands(page: &mut Page, plan: &ForcedRecoveryPlan, source: &str)
     // The buckets that have moved last are archived under their previous owners.
     if plan.may_have_moved_rows {
         page.line(
-            "rows may have moved since that point, so refill all missing keys, also deleted ones:",
+            "rows may have moved since that point, so refill all missing keys; deleted ones \
+             return too:",
         );
         let export = export_command(source, earliest);
         page.remark("refill", format!("{export} --nearest --json > archived.json"));

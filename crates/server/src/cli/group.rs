@@ -17,7 +17,7 @@ use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Group {
-    /// Addresses of one or more nodes; they name the others
+    /// Addresses of one or more nodes; the others are found through them
     #[arg(long, value_name = "HOST:PORT,...", env = "OUTRIGGER_PEERS", value_delimiter = ',')]
     #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
     peers: Vec<String>,
@@ -38,7 +38,7 @@ pub(super) struct Group {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Bootstrap a group of running nodes with empty directories; once, when the group is new
+    /// Bootstrap a new group from running nodes with empty directories; needed only once
     Init,
     /// Show the role and the progress of each node, and what needs attention
     State,
@@ -50,12 +50,12 @@ enum Verb {
     },
     /// Add a node that was started with an empty directory, and with this group among its peers
     AddNode {
-        /// Its address
+        /// Address of the node
         address: String,
-        /// It only votes, and holds no data
+        /// The node only votes, and holds no data
         #[arg(long)]
         witness: bool,
-        /// It holds the data, but neither votes nor delays commits
+        /// The node holds the data, but neither votes nor delays commits
         #[arg(long, conflicts_with = "witness")]
         read_replica: bool,
     },
@@ -64,13 +64,14 @@ enum Verb {
         /// The nodes that are off, and stay off
         #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
         lost: Vec<String>,
-        /// Confirm that they are off, and that writes which only they have acknowledged are lost
+        /// Confirm that the lost nodes are off, and give up the writes that only they have
+        /// acknowledged
         #[arg(long)]
         accept_data_loss: bool,
     },
     /// Remove a node, whether it runs or not; a primary switches over first
     RemoveNode {
-        /// Its address
+        /// Address of the node
         address: String,
     },
 }

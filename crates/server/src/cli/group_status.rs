@@ -105,7 +105,9 @@ fn copies_warning(state: &GroupState) -> Option<String> {
     let newest = &state.newest;
     let min_in_sync = newest.min_in_sync;
     if newest.is_primary && newest.is_short_of_copies && min_in_sync == 1 {
-        return Some("writes need only one disk until another replica has caught up".to_owned());
+        return Some(
+            "writes are stored on only one disk until another replica has caught up".to_owned(),
+        );
     }
 
     // A node counts unless it is known to be out of sync, so without a primary this is a bound.
@@ -154,11 +156,11 @@ fn problem(
         )),
         Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("needs attention: {cause}")),
         Ok(node) if !is_member && node.group().is_none() => {
-            Some(format!("is no member; add it with `outrigger group add-node {address}`"))
+            Some(format!("is not a member; add it with `outrigger group add-node {address}`"))
         }
         Ok(NodeReport { waiting: Some(reason), .. }) => Some(format!("is waiting: {reason}")),
         Ok(_) if !is_member => {
-            Some("is no member; shut it down if it was removed, or else add it".to_owned())
+            Some("is not a member; shut it down if it was removed, or else add it".to_owned())
         }
         Ok(node) if node.role == NodeRole::Starting => Some("is starting; wait for it".to_owned()),
         Ok(_) if is_read_replica && is_voter => Some(

@@ -198,11 +198,14 @@ impl<'a> Creation<'a> {
     fn save_context(&self, context: Context) -> Result<(), Error> {
         let name = context.free_name();
         if name != self.config.name {
-            self.say(&format!("context {} has other addresses, and is kept", self.config.name))?;
+            self.say(&format!(
+                "the existing context {} has other addresses, so it is not replaced",
+                self.config.name
+            ))?;
         }
 
         let saved = context.make_current(&name).unwrap_or_else(|error| {
-            format!("name it with --cluster, because no context was saved: {error}")
+            format!("name this cluster with --cluster, because no context was saved: {error}")
         });
         self.say(&saved)
     }

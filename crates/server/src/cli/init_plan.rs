@@ -47,10 +47,11 @@ fn notes(layout: &Layout) -> Vec<String> {
         notes.push(note.to_owned());
     }
     if (2..MIN_VOTERS).contains(&hosts) {
-        let note = "with two hosts only the coordinator's votes: the loss of the other one fails \
-                    over by itself, and that of the coordinator's takes `outrigger standby activate \
-                    --lost HOST`, which cannot prove that the host is off. A third host, even one \
-                    with segments = false, lets the standby take over without that risk";
+        let note = "with two hosts, only the coordinator's host has a vote. If the other host is \
+                    lost, its primaries fail over automatically. If the coordinator's host is \
+                    lost, you must run `outrigger standby activate --lost HOST`, which cannot \
+                    prove that the host is off. A third host, even one with segments = false, \
+                    lets the standby take over without that risk";
         notes.push(note.to_owned());
     }
     notes
@@ -61,7 +62,9 @@ pub(super) fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page 
     let mirroring = layout.mirroring;
     let hosts = layout.hosts.len();
     let shards = layout.segments(Role::Primary).len();
-    page.line(format!("cluster {name}: {hosts} hosts, {shards} contents, mirroring {mirroring}\n"));
+    page.line(format!(
+        "cluster {name}: {hosts} hosts, {shards} contents (shards), mirroring {mirroring}\n"
+    ));
 
     let mut instances: Vec<_> = layout.instances.iter().collect();
     instances.sort_by_key(|placed| (placed.shard, placed.role));
@@ -75,7 +78,7 @@ pub(super) fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page 
 
     let fatal = fatal_rows(impact);
     if fatal.is_empty() {
-        page.line("no data is lost with any two hosts");
+        page.line("any two hosts can be lost without losing data");
     } else {
         page.rows("fatal", UNTITLED, FATAL, fatal);
     }
@@ -148,7 +151,7 @@ pub(super) fn restore_page(request: &RestoreRequest, plan: &Plan, layout: &Layou
     let was_expanding = plan.layout.map.as_ref().is_some_and(|map| map.moves.is_some());
     let has_more_shards = layout.segments(Role::Primary).len() > plan.shards.len();
     if was_expanding || has_more_shards {
-        page.line("note: rows then move to the further contents, as after `outrigger expand`");
+        page.line("note: rows then move to the additional contents, as after `outrigger expand`");
     }
     page
 }

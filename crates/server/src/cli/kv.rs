@@ -27,7 +27,7 @@ use crate::{Error, Verdict, gateway};
 pub(super) struct Kv {
     #[command(subcommand)]
     verb: Verb,
-    /// Ask the primary of one content directly instead of the coordinator
+    /// Ask the primary of one content (shard) directly, instead of the coordinator
     ///
     /// Use this when the coordinator is down, and name the content's instances with --at.
     #[arg(long, global = true, requires = "shard")]
@@ -103,7 +103,7 @@ enum Verb {
         /// Column that holds the key in a CSV file
         #[arg(long, value_name = "COLUMN", default_value = load::rows::EXPORT_KEY)]
         key: String,
-        /// Rows that may wait for their commits at the same time; those of one content are
+        /// How many rows may wait for their commits at once; those of one content (shard) are
         /// committed together
         #[arg(long, value_name = "N", default_value_t = 16384)]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
@@ -158,7 +158,7 @@ impl From<SyncArg> for SyncLevel {
 fn parse_rate(text: &str) -> anyhow::Result<f64> {
     match text.parse() {
         Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
-        _ => bail!("0.001 to 1e9"),
+        _ => bail!("give 0.001 to 1e9 rows per second"),
     }
 }
 

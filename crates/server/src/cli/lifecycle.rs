@@ -36,7 +36,7 @@ pub(super) struct Start {
     /// End the maintenance of this host: recover its instances, and restore their preferred roles
     #[arg(long, value_name = "HOST", conflicts_with_all = ["readdress", "new_id"])]
     host: Option<String>,
-    /// Give the hosts the addresses in the cluster file first; whatever runs is stopped for that
+    /// First change the hosts' addresses to those in the cluster file; this stops all instances
     #[arg(long)]
     readdress: bool,
     /// Like --readdress, for copies of a cluster's machines: they become a cluster with its own id
@@ -62,7 +62,7 @@ pub(super) struct Stop {
 
 #[derive(Debug, Args)]
 pub(super) struct Restart {
-    /// Restart only the instances of this content, one at a time, while the cluster serves
+    /// Restart only the instances of this content (shard), one at a time, while the cluster serves
     #[arg(long = "content", value_name = "N", allow_negative_numbers = true)]
     shard: Option<i32>,
     /// Restart only the instances of this host, one at a time, while the cluster serves
@@ -299,7 +299,8 @@ async fn stop_cluster(client: &AdminClient) -> Result<Verdict, Error> {
     let mut warnings = Vec::new();
     for name in instances_left(&before, &survey) {
         warnings.push(format!(
-            "{name} may still run without an agent; start its agent, and end that with SIGTERM"
+            "{name} may still run without an agent; start its agent, then stop the agent with \
+             SIGTERM"
         ));
     }
     for lack in survey.unarchived().into_iter().chain(verification_warning(&archive)) {

@@ -48,8 +48,8 @@ const MOVES: &[Label] = &[
 
 #[derive(Debug, Args)]
 pub(super) struct AddMirrors {
-    /// Spread the mirrors of each host over as many others as it has primaries; without this they
-    /// are all on the next host
+    /// Put the mirrors of each host's primaries on different hosts; without this they all go to the
+    /// next host
     #[arg(long)]
     spread: bool,
     #[command(flatten)]

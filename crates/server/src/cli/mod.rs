@@ -68,8 +68,9 @@ pub(crate) use self::manual::command;
     name = "outrigger",
     version,
     max_term_width = 100,
-    after_help = "Exit codes: 0 success, 1 something is wrong or incomplete, 2 error, 130 \
-                  interrupted."
+    after_help = "A content is a shard: a part of the data, kept by a primary and its \
+                  mirror.\n\nExit codes: 0 success, 1 something is wrong or incomplete, 2 error, \
+                  130 interrupted."
 )]
 pub(crate) struct Arguments {
     #[command(subcommand)]
@@ -159,7 +160,7 @@ enum Verb {
     Coordinator(process::Process),
     /// Run an instance: the primary or a mirror of one content
     Instance(process::Process),
-    /// Rebuild a stopped instance from its primary, as `recover` has an agent do
+    /// Rebuild a stopped instance from its primary; agents run this for `recover`
     Rebuild(rebuild::Rebuild),
     /// Restore one data directory for an agent
     #[command(hide = true, name = outrigger_cluster::internals::RESTORE_COMMAND)]

@@ -97,7 +97,7 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
     let Some(listens) = local.clone().next() else {
         let ip = own.first()?.ip;
         return Some(format!(
-            "{ip} is no address of {name}; correct `addresses = [\"{address}\"]` in the \
+            "{ip} is not an address of {name}; correct `addresses = [\"{address}\"]` in the \
              cluster file"
         ));
     };

@@ -17,7 +17,7 @@ use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Promote {
-    /// Number of the content
+    /// Number of the content (shard)
     #[arg(long = "content", value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     shard: i32,
     /// Promote a mirror that may lack commits; the largest possible loss is shown and recorded
@@ -74,9 +74,7 @@ impl Promote {
     /// Shows where the log of each replica ends, and asks whether to give up the difference.
     async fn confirm_loss(&self, shard: ShardId) -> Result<(), Error> {
         let mut plan = Page::default();
-        plan.line(format!(
-            "content {shard}: a replica that may lack commits serves as the primary"
-        ));
+        plan.line(format!("content {shard}: a replica that may lack commits becomes the primary"));
 
         let state = self.client.state().await?;
         let pair = data_pairs(&state).into_iter().find(|pair| pair.shard == shard);
@@ -87,7 +85,7 @@ impl Promote {
             plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
         }
 
-        plan.line("every commit after the end of that replica's log is lost");
+        plan.line("every commit after the end of the new primary's log is lost");
         self.confirm.plan(&plan, &self.client, "Accept the loss of these commits?").await
     }
 

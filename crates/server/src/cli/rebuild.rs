@@ -27,7 +27,7 @@ pub(super) struct Rebuild {
     /// Limit in bytes per second, at least 32768
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(32_768..))]
     max_rate: Option<u64>,
-    /// Only repair the log if nothing else is corrupt, else rebuild
+    /// If only the log is corrupt, repair it instead of rebuilding everything
     #[arg(long)]
     repair: bool,
     /// How to show progress

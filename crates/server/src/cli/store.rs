@@ -1,4 +1,5 @@
-//! `outrigger store`: the options of the command that reads a store, which is in [`crate::inspect`].
+//! `outrigger store`: the options of the command that reads a store, which is in
+//! [`crate::inspect`].
 
 use std::path::PathBuf;
 

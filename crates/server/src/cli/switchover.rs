@@ -11,7 +11,7 @@ use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Switchover {
-    /// Number of the content; -1 swaps the coordinator and its standby
+    /// Number of the content (shard); -1 swaps the coordinator and its standby
     #[arg(long = "content", value_name = "N", allow_negative_numbers = true)]
     shard: i32,
     #[command(flatten)]

@@ -50,7 +50,10 @@ impl Wipe {
                 return Err(unexpected_answer(&host.name));
             };
             for dir in kept {
-                page.remark("kept", format!("{}:{dir} keeps files of others", host.name));
+                page.remark(
+                    "kept",
+                    format!("{}:{dir} was kept, because it holds other files", host.name),
+                );
             }
         }
 
@@ -65,7 +68,10 @@ impl Wipe {
 /// An agent does not answer, the hosts are another cluster's, or an instance still runs.
 fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error> {
     if let Some(host) = listed.iter().find(|host| !has_answered(survey, host)) {
-        return Err(Error::refused(format!("the agent of {} is silent; try again", host.name)));
+        return Err(Error::refused(format!(
+            "the agent of {} does not answer; try again",
+            host.name
+        )));
     }
 
     let catalog = &survey.backup.rows;
@@ -100,7 +106,7 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
 
     plan.line(match ArchiveSettings::of(catalog)?.location {
         Some(location) => format!("the archive at {} stays", location.url),
-        None if catalog.name.is_empty() => format!("warning: these hosts may not be {name}'s"),
+        None if catalog.name.is_empty() => format!("warning: these hosts may not belong to {name}"),
         None => "warning: the cluster has no archive".to_owned(),
     });
 

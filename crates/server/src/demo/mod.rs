@@ -83,7 +83,7 @@ enum Mirrors {
     Group,
     /// The mirrors of a host are each on another host
     Spread,
-    /// There are none: when a primary is lost, the cluster shuts down in order
+    /// No mirrors: when a primary is lost, the cluster shuts down cleanly
     None,
 }
 

@@ -64,7 +64,7 @@ impl Victim {
         };
 
         let Some(first) = killed.first() else {
-            return Err(Error::option("--kill", "this cluster has none"));
+            return Err(Error::option("--kill", "this cluster has none of that kind"));
         };
         Ok(Self { kill, host: first.location.host.clone(), killed })
     }

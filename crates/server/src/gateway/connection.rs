@@ -1,7 +1,8 @@
 //! One HTTP connection of the gateway.
 //!
 //! A request has a limited time from its first byte to its last. The timer of hyper is not used for
-//! that, because it sends no answer, and also closes idle connections, at which simple clients fail.
+//! that, because it sends no answer, and also closes idle connections, at which simple clients
+//! fail.
 
 use std::future::{pending, ready};
 use std::io;
@@ -90,7 +91,8 @@ async fn serve(stream: Box<dyn Stream>, gateway: Arc<Gateway>, phase: watch::Sen
     let mut stream = tokio::io::join(WatchedReader { reader, phase: phase.clone() }, writer);
 
     let service = service_fn(|request| respond(request, &gateway, &phase));
-    // A client may close its side after the request, as `nc -N` does, and still wait for the answer.
+    // A client may close its side after the request, as `nc -N` does, and still wait for the
+    // answer.
     let http = http1::Builder::new()
         .half_close(true)
         .max_buf_size(MAX_HEAD_BYTES)

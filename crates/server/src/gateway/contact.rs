@@ -1,7 +1,7 @@
 //! Logs when the gateway loses its cluster, and when it has it again.
 //!
-//! The gateway asks the coordinator itself, because its requests cannot tell: there may be none, and
-//! one fails just the same if only its own content is down.
+//! The gateway asks the coordinator itself, because its requests cannot tell: there may be none,
+//! and one fails just the same if only its own content is down.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The gateway's socket. Whoever connects gets the rights of the certificate, so it is never open to
-//! other hosts.
+//! The gateway's socket. Whoever connects gets the rights of the certificate, so it is never open
+//! to other hosts.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! `outrigger kv serve`: rows over HTTP, for applications that cannot use the Rust client.
 //!
-//! The gateway is an ordinary client of the cluster, and runs beside the application. So it outlives
-//! every host of the cluster, and can settle a write that a failover has interrupted. A port on the
-//! coordinator's host could do neither.
+//! The gateway is an ordinary client of the cluster, and runs beside the application. So it
+//! outlives every host of the cluster, and can settle a write that a failover has interrupted. A
+//! port on the coordinator's host could do neither.
 
 mod connection;
 mod contact;
@@ -86,8 +86,8 @@ async fn accept(listener: Listener, gateway: &Arc<Gateway>, open: &mut Vec<Conne
     }
 }
 
-/// Returns whether another connection fits. Silent clients lock nobody out, but a request that waits
-/// for a failover keeps its connection.
+/// Returns whether another connection fits. Silent clients lock nobody out, but a request that
+/// waits for a failover keeps its connection.
 fn make_room(open: &mut Vec<Connection>) -> bool {
     open.retain(Connection::is_open);
     if open.len() < MAX_CONNECTIONS {

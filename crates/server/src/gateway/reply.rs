@@ -59,7 +59,8 @@ impl Reply {
 impl From<ClientError> for Reply {
     fn from(error: ClientError) -> Self {
         let status = match error {
-            // The gateway sends only well-formed requests, so the client or the cluster is read-only.
+            // The gateway sends only well-formed requests, so the client or the cluster is
+            // read-only.
             ClientError::Refused(_) => StatusCode::FORBIDDEN,
             ClientError::TooLong(_) => StatusCode::PAYLOAD_TOO_LARGE,
             ClientError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,

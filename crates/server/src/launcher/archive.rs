@@ -45,7 +45,7 @@ pub(crate) async fn report(
 ) -> Result<Option<ArchiveReport>, Error> {
     match ask_coordinator(cluster, address, &Request::Diagnostics, max_wait).await? {
         Answer::Diagnostics(diagnostics) => Ok(ArchiveReport::of(&diagnostics)),
-        _ => Err(Error::refused("the coordinator does not tell the status of its archive")),
+        _ => Err(Error::refused("the coordinator does not report the status of its archive")),
     }
 }
 

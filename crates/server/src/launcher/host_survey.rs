@@ -68,7 +68,8 @@ impl HostSurvey {
 
         let mut known: Vec<_> = survey.backup.rows.hosts.values().cloned().collect();
         if !known.is_empty() {
-            // A silent agent may have been named by an address alone. The catalog has its real name.
+            // A silent agent may have been named by an address alone. The catalog has its real
+            // name.
             survey.hosts.retain(|asked| asked.has_answered() || known.contains(&asked.host));
             known.retain(|host| survey.all_hosts().all(|asked| asked.name != host.name));
             survey.add(known, limit).await;
@@ -182,8 +183,8 @@ impl HostSurvey {
             .any(|other| other.latest_started().is_later_than(own.generation()))
     }
 
-    /// Returns whether the agent of this host starts nothing, and another one shows that it is right
-    /// to wait: a later generation was started, or is being started.
+    /// Returns whether the agent of this host starts nothing, and another one shows that it is
+    /// right to wait: a later generation was started, or is being started.
     pub(crate) fn must_keep_waiting(&self, host: &Host) -> bool {
         let Some(own) = self.generation_states.get(&host.name) else { return false };
         let mut fences = self.generation_states.values().filter_map(GenerationState::last_fence);
@@ -291,8 +292,8 @@ impl HostSurvey {
         }
 
         Some(format!(
-            "no host with the catalog answers; start the agent of {}, or if the hosts are off for \
-             good: {}",
+            "neither the coordinator's nor the standby's host answers; start the agent of {}, or \
+             if the hosts are off for good: {}",
             join_names(&silent, ", "),
             self.forced_recovery_command()
         ))

@@ -1,8 +1,9 @@
 //! `outrigger kv load`: stores the rows of a CSV file or an export.
 //!
-//! [`rows`] checks and encodes the file, [`mod@run`] writes the rows, and [`ack_log`] records those that
-//! were committed. This module connects them, and reports the progress and the result. After Ctrl-C
-//! no more rows are sent, but the writes in flight are awaited, so that their outcome is known.
+//! [`rows`] checks and encodes the file, [`mod@run`] writes the rows, and [`ack_log`] records those
+//! that were committed. This module connects them, and reports the progress and the result. After
+//! Ctrl-C no more rows are sent, but the writes in flight are awaited, so that their outcome is
+//! known.
 
 pub(crate) mod ack_log;
 pub(crate) mod rate_limiter;
@@ -80,7 +81,7 @@ pub(crate) async fn load_file(
 
     print_summary(&input, &result, began.elapsed(), options.json)?;
     if control.get() == LoadControl::Stop {
-        let left = "all rows that had been sent are decided".to_owned();
+        let left = "no more rows were sent, and those in flight were awaited".to_owned();
         return Err(Error::Interrupted { left });
     }
 

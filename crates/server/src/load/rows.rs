@@ -246,7 +246,10 @@ impl Input {
                 } else {
                     ("is one too many", "put values with commas in quotes")
                 };
-                format!("{column} {fault}: the first line has {expected_len}, this {len}; {advice}")
+                format!(
+                    "{column} {fault}: the first line has {expected_len} columns, and this one \
+                     has {len}; {advice}"
+                )
             }
             csv::ErrorKind::Utf8 { err, .. } => {
                 format!("{} is not UTF-8; convert the file", self.column(err.field()))
@@ -365,7 +368,8 @@ impl Rows<'_> {
     fn csv_row(&self) -> Result<Row, Error> {
         let key = self.record.get(self.input.key).unwrap_or_default();
         if key.len() > MAX_KEY_BYTES {
-            let cause = format!("has {} bytes, a key {MAX_KEY_BYTES} at most", key.len());
+            let cause =
+                format!("has {} bytes, but a key may have at most {MAX_KEY_BYTES}", key.len());
             return Err(self.error_in(self.input.key, &cause));
         }
 
@@ -395,8 +399,9 @@ impl Rows<'_> {
         if object.len() > MAX_VALUE_BYTES {
             let largest = self.record.iter().enumerate().max_by_key(|(_, value)| value.len());
             let bytes = object.len();
-            let cause =
-                format!("is too large: the row has {bytes} bytes, {MAX_VALUE_BYTES} at most");
+            let cause = format!(
+                "is too large: the row has {bytes} bytes, but may have at most {MAX_VALUE_BYTES}"
+            );
             return Err(self.error_in(largest.map_or(0, |(column, _)| column), &cause));
         }
         Ok(Row { key: Bytes::copy_from_slice(key.as_bytes()), value: object.into() })

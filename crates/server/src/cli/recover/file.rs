@@ -86,7 +86,9 @@ fn parse_entry(line: usize, text: &str) -> anyhow::Result<Entry> {
     let (mode, first) = match first.split_once('|') {
         Some(("I" | "i", rest)) => (RecoverMode::Auto, rest),
         // Files from WarehousePG may have this letter, which would otherwise pass for a host.
-        Some(("D" | "d", _)) => bail!("has the letter D; use F, which skips what the instance has"),
+        Some(("D" | "d", _)) => bail!(
+            "the mode D is not supported; use F, which skips the data that the instance already has"
+        ),
         Some(("F" | "f", rest)) => (RecoverMode::Full, rest),
         _ => (RecoverMode::Auto, first),
     };

@@ -44,10 +44,10 @@ const RATES: RangeInclusive<u64> = 32 << 10..=1 << 30;
 
 #[derive(Debug, Args)]
 pub(super) struct Recover {
-    /// Recover only this content
+    /// Recover only this content (shard)
     #[arg(long = "content", value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     shard: Option<i32>,
-    /// Replace the data of a failed instance by the primary's, even if it could catch up
+    /// Rebuild a failed instance from its primary, even if it could catch up from its own data
     #[arg(short = 'F', long = "full")]
     full: bool,
     /// Restore the preferred role of every instance, one pair after the other
@@ -64,10 +64,10 @@ pub(super) struct Recover {
     #[arg(short = 'i', long = "input", value_name = "FILE")]
     #[arg(conflicts_with_all = ["full", "shard"])]
     input: Option<PathBuf>,
-    /// Write a file for -i and change nothing
+    /// List the failed instances in a file for -i, and change nothing
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "input")]
     output: Option<PathBuf>,
-    /// Limit per instance in bytes per second, 32k to 1024M (k: 1024, M: 1024 x 1024)
+    /// Limit each rebuild to this many bytes per second, 32k to 1024M (k: 1024, M: 1024 x 1024)
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     max_rate: Option<u64>,
     #[command(flatten)]
@@ -201,7 +201,7 @@ impl Recover {
             let effect = if pair.is_synchronized() {
                 "switches back to its preferred primary"
             } else {
-                "stays as it is: not in sync"
+                "keeps its roles, because its mirror is not in sync"
             };
             plan.line(format!("content {}: {effect}", pair.shard));
         }

@@ -87,7 +87,7 @@ impl Plan {
                 return Err(Error::config(path, entry.line, "there is no such instance"));
             };
             if replica.is_primary() {
-                let cause = "it acts as primary; only mirrors can be recovered";
+                let cause = "this instance is the acting primary; only mirrors can be recovered";
                 return Err(Error::config(path, entry.line, cause));
             }
 
@@ -97,7 +97,8 @@ impl Plan {
                 recovery.target = Some(Target { place: resolve(target, pairs), instance: None });
             } else if !mirror_needs_recovery(pair, replica) {
                 // The coordinator never replaces the files of a healthy replica, even for `F`.
-                plan.warnings.push(format!("line {}: it is in sync; nothing to do", entry.line));
+                plan.warnings
+                    .push(format!("line {}: this instance is in sync; nothing to do", entry.line));
                 continue;
             }
 
@@ -141,8 +142,9 @@ impl Plan {
         if failed_hosts.len() > onto.len() {
             let count = failed_hosts.len();
             let names = Vec::from_iter(failed_hosts).join(", ");
-            let cause =
-                format!("instances on {count} hosts have failed ({names}); name as many hosts");
+            let cause = format!(
+                "instances on {count} hosts have failed ({names}); name one target host for each"
+            );
             return Err(Error::option("-p", cause));
         }
         for extra in onto.iter().skip(failed_hosts.len()) {
