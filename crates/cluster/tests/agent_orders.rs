@@ -44,7 +44,7 @@ fn order(wanted: DesiredState, run: u64) -> InstanceSpec {
         source: Vec::new(),
         max_rate_bytes: None,
         settings: BTreeMap::from([("replica_grace".to_owned(), 500)]),
-        program: Vec::new(),
+        program: None,
     }
 }
 
@@ -632,7 +632,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     let response = AgentResponse::Inventory {
         awaits_generation_check: false,
         generation_state: GenerationState::new(CLUSTER),
-        host: "h1".to_owned(),
+        host: Some("h1".to_owned()),
         coordinator_epoch: 9,
         catalog_backup: Some(StoredCatalogBackup {
             coordinator_epoch: 9,

@@ -25,7 +25,7 @@ fn host(name: &str) -> Host {
         agent_addresses: vec![format!("{name}:6900")],
         rack: None,
         storage: None,
-        program: Vec::new(),
+        program: None,
     }
 }
 

@@ -175,7 +175,7 @@ fn a_host() -> impl Strategy<Value = Host> {
             agent_addresses: agent,
             rack,
             storage,
-            program: Vec::new(),
+            program: None,
         },
     )
 }

@@ -253,7 +253,7 @@ impl Agents {
         Ok(AgentResponse::Inventory {
             awaits_generation_check: false,
             generation_state,
-            host: host.to_owned(),
+            host: Some(host.to_owned()),
             coordinator_epoch: 5,
             catalog_backup: Some(StoredCatalogBackup { coordinator_epoch: 5, number: 1, body }),
             instances,
@@ -280,7 +280,7 @@ impl Agents {
             source: Vec::new(),
             max_rate_bytes: None,
             settings: BTreeMap::new(),
-            program: Vec::new(),
+            program: None,
         };
 
         let checkpoint = self.checkpoint.as_ref().filter(|_| row.shard == CATALOG);

@@ -86,8 +86,11 @@ fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
     });
     let file = cluster.shell("cat /data/sdw2/agent/instances/100.toml").ok();
     assert!(!file.contains("plaintext = true"), "{file}");
-    let process = forge(&cluster, 101, |spec| spec.program = vec![BINARY.into(), "cert".into()]);
-    assert!(format!("{process:?}").contains("named with arguments"), "{process:?}");
+
+    // The whole text is taken as one path, which the error names.
+    let program = format!("{BINARY} cert");
+    let process = forge(&cluster, 101, |spec| spec.program = Some(program.clone()));
+    assert!(format!("{process:?}").contains(&format!("{program}: ")), "{process:?}");
 }
 
 #[test]

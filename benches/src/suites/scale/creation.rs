@@ -107,7 +107,7 @@ async fn start_coordinator(
         source: Vec::new(),
         max_rate_bytes: None,
         settings: BTreeMap::new(),
-        program: Vec::new(),
+        program: None,
     };
     let request = AgentRequest::SetDesiredStates {
         number: 0,

@@ -148,7 +148,7 @@ fn open_agent(host: &Host, rows: &[(Dbid, Instance)], loss: &Loss) -> Result<Req
         revision: 1,
         cluster: Some(CLUSTER),
         is_active: true,
-        host: host.name.clone(),
+        host: Some(host.name.clone()),
         coordinator_epoch: 0,
         instances: statuses.collect(),
     };

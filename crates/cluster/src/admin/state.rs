@@ -53,7 +53,7 @@ impl ClusterState {
     /// Returns whether the cluster file has named a `program` for the shards.
     #[must_use]
     pub fn has_embedders_program(&self) -> bool {
-        self.hosts.iter().any(|state| !state.host.program.is_empty())
+        self.hosts.iter().any(|state| state.host.program.is_some())
     }
 
     /// Returns the data shards for which it is not certain that a write would succeed and reach all

@@ -49,7 +49,8 @@ impl AgentState {
 
         let stored = self.catalog_backup.as_ref();
         let backup = stored.and_then(|stored| stored.decode().ok()).unwrap_or_default();
-        for host in backup.rows.hosts.into_values().filter(|host| host.name != self.host) {
+        let hosts = backup.rows.hosts.into_values();
+        for host in hosts.filter(|host| Some(&host.name) != self.host.as_ref()) {
             if peers_to_ask.len() < limit && !peers_to_ask.contains(&host.agent_addresses) {
                 peers_to_ask.push(host.agent_addresses);
             }

@@ -132,8 +132,8 @@ pub struct InstanceSpec {
     pub max_rate_bytes: Option<NonZeroU64>,
     /// Settings of its process, by name.
     pub settings: BTreeMap<String, u64>,
-    /// The path of its program; empty for that of the agent, which refuses any further words.
-    pub program: Vec<String>,
+    /// The path of the embedder's program, if the cluster file names one.
+    pub program: Option<String>,
 }
 
 impl InstanceSpec {
@@ -327,8 +327,8 @@ pub enum AgentResponse {
     Inventory {
         /// The generation of the cluster that claimed it; nil if none did yet.
         generation_state: GenerationState,
-        /// The name of its host in the cluster.
-        host: String,
+        /// The name of its host in the cluster; `None` until it is claimed.
+        host: Option<String>,
         /// The highest epoch of a coordinator that it has seen.
         coordinator_epoch: u64,
         catalog_backup: Option<StoredCatalogBackup>,
@@ -350,8 +350,8 @@ pub enum AgentResponse {
         cluster: Option<ClusterId>,
         /// Whether it works in that generation. It does not if it is fenced or was left out.
         is_active: bool,
-        /// The name of its host in the cluster.
-        host: String,
+        /// The name of its host in the cluster; `None` until it is claimed.
+        host: Option<String>,
         /// The highest epoch of a coordinator that it has seen.
         coordinator_epoch: u64,
         instances: Vec<InstanceStatus>,

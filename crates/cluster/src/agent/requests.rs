@@ -98,16 +98,19 @@ impl Agent {
     /// Assigns the agent to a cluster. The same claim can be repeated, in case its response was lost.
     fn claim(&mut self, op: u64, cluster: ClusterId, host: String, out: &mut Vec<AgentAction>) {
         let own_cluster = self.state.cluster();
-        if !self.state.is_claimed() {
-            self.state.generation_state = GenerationState::new(cluster);
-            self.state.host = host;
-        } else if own_cluster != cluster || self.state.host != host {
-            let text = format!(
-                "this agent belongs to cluster {own_cluster} as host {:?}; give the new cluster \
-                 an agent with its own directory",
-                self.state.host
-            );
-            return deny(op, text, out);
+        match self.state.claimed_host() {
+            None => {
+                self.state.generation_state = GenerationState::new(cluster);
+                self.state.host = Some(host);
+            }
+            Some(own_host) if own_cluster == cluster && own_host == host => {}
+            Some(own_host) => {
+                let text = format!(
+                    "this agent belongs to cluster {own_cluster} as host {own_host:?}; give the \
+                     new cluster an agent with its own directory"
+                );
+                return deny(op, text, out);
+            }
         }
 
         self.respond_when_saved(op, AgentResponse::Accepted { number: None }, out);

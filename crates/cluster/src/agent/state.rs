@@ -16,8 +16,8 @@ use crate::catalog::tables::Dbid;
 pub struct AgentState {
     /// The generation of the cluster that claimed the agent; nil if none did yet.
     pub generation_state: GenerationState,
-    /// The name of its host in the cluster.
-    pub host: String,
+    /// The name of its host in the cluster; `None` until the agent is claimed.
+    pub host: Option<String>,
     /// The highest epoch of a coordinator that it has seen (S0).
     pub coordinator_epoch: u64,
     /// The specification of each instance.
@@ -40,6 +40,11 @@ impl AgentState {
     /// Returns whether the agent belongs to a cluster.
     pub(crate) fn is_claimed(&self) -> bool {
         self.cluster() != ClusterId::default()
+    }
+
+    /// Returns the name of its host, if the agent belongs to a cluster.
+    pub(crate) fn claimed_host(&self) -> Option<&str> {
+        self.host.as_deref().filter(|_| self.is_claimed())
     }
 
     /// Returns the encoded catalog backup, unless none was stored yet.

@@ -44,8 +44,8 @@ pub struct HostJob {
     pub plan: Plan,
     /// The id of the new cluster.
     pub cluster: ClusterId,
-    /// The `program` of the cluster file.
-    pub program: Vec<String>,
+    /// The path of the embedder's program, if the cluster file names one.
+    pub program: Option<String>,
     pub instances: Vec<RestoreTarget>,
 }
 

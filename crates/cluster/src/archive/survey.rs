@@ -330,7 +330,7 @@ mod tests {
         }
         assert_eq!(layout(&state).shards, [0].into());
 
-        let host = Host { program: vec!["engine".to_owned()], ..Host::default() };
+        let host = Host { program: Some("engine".to_owned()), ..Host::default() };
         state.hosts.insert("sdw1".to_owned(), host);
         assert_eq!(layout(&state).shards, [0, 1].into());
     }

@@ -90,7 +90,7 @@ impl CatalogState {
 
     /// Returns whether the cluster file has named a `program` for the shards.
     pub(crate) fn has_embedders_program(&self) -> bool {
-        self.hosts.values().any(|host| !host.program.is_empty())
+        self.hosts.values().any(|host| host.program.is_some())
     }
 
     /// Returns the shards that can hold rows: all but the catalog's own.

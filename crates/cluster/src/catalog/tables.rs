@@ -47,9 +47,8 @@ pub struct Host {
     pub rack: Option<String>,
     /// Storage system of the host's disks, if it is shared.
     pub storage: Option<String>,
-    /// The program and leading arguments for the host's data instances. If it is empty, the agent
-    /// uses its own program.
-    pub program: Vec<String>,
+    /// The path of the embedder's program for the host's segments, if the cluster file names one.
+    pub program: Option<String>,
 }
 
 /// Desired state of an instance's process.

@@ -50,9 +50,9 @@ pub struct ClusterConfig {
     /// The size of log segments, in bytes.
     #[serde(default = "default_segment_bytes")]
     pub segment_bytes: u64,
-    /// The program of the instances with data, as a list of one path; empty for our own.
+    /// A list with at most one path: see [`Self::program`].
     #[serde(default)]
-    pub program: Vec<String>,
+    program: Vec<String>,
     archive: Option<String>,
     archive_key_file: Option<PathBuf>,
     #[serde(default = "archive_interval", with = "humantime_serde")]
@@ -157,6 +157,11 @@ impl ClusterConfig {
         let mut values = self.settings();
         values.retain(|name, _| settings::is_process_setting(CATALOG, name));
         values
+    }
+
+    /// Returns the path of the embedder's program, or `None` for the key-value server.
+    pub fn program(&self) -> Option<&str> {
+        self.program.first().map(String::as_str)
     }
 
     /// Returns the archive that the cluster writes.
@@ -299,7 +304,7 @@ impl ClusterConfig {
         only_interval.check().map_err(|error| invalid_archive("archive_interval", &error))?;
         self.archive_options().check().map_err(|error| invalid_archive("archive_keep", &error))?;
 
-        if self.follow.is_some() && !self.program.is_empty() {
+        if self.follow.is_some() && self.program().is_some() {
             let cause = "only the key-value server can follow an archive";
             return Err(InvalidValue::new("follow", cause));
         }

@@ -284,9 +284,8 @@ impl HostInventory {
         else {
             return Err(UnusableAnswer::Unexpected);
         };
-        if generation_state.generation() == ClusterId::default() {
-            return Err(UnusableAnswer::NoCluster);
-        }
+        let is_claimed = generation_state.generation() != ClusterId::default();
+        let host = host.filter(|_| is_claimed).ok_or(UnusableAnswer::NoCluster)?;
 
         let backup = catalog_backup.map(|stored| stored.decode()).transpose();
         let backup = backup.map_err(UnusableAnswer::UnreadableBackup)?;

@@ -180,7 +180,7 @@ impl ClusterRecovery {
             source: Vec::new(),
             max_rate_bytes: None,
             settings: settings.map(|(name, value)| (name.clone(), *value)).collect(),
-            program: Vec::new(),
+            program: None,
         }
     }
 }

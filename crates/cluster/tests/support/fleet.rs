@@ -429,7 +429,7 @@ impl Fleet {
             revision: 1,
             is_active: true,
             cluster: Some(CLUSTER),
-            host: host.to_owned(),
+            host: Some(host.to_owned()),
             coordinator_epoch: 3,
             instances: instances.collect(),
         };

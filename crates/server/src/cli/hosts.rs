@@ -33,7 +33,7 @@ pub(super) fn hosts_from_file(
 /// Returns those of these hosts that are not in the catalog.
 pub(super) fn new_hosts(state: &ClusterState, hosts: Vec<Host>) -> Vec<Host> {
     // A file that only lists hosts must not make them run another program than the others.
-    let program = state.hosts.first().map(|member| member.host.program.clone()).unwrap_or_default();
+    let program = state.hosts.first().and_then(|member| member.host.program.clone());
     let new = hosts.into_iter().filter(|host| !is_in_catalog(state, host));
     new.map(|host| Host { program: program.clone(), ..host }).collect()
 }

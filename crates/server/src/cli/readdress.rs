@@ -392,7 +392,7 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
         match ask_agent(&target, &AgentRequest::Inspect, client.timeouts.response()).await {
             Ok(AgentResponse::Inventory {
                 generation_state,
-                host: name,
+                host: Some(name),
                 coordinator_epoch,
                 catalog_backup: backup,
                 instances,
@@ -413,6 +413,10 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
                     machine: agent.ask_machine(client, &request).await?,
                     ..agent
                 });
+            }
+            Ok(AgentResponse::Inventory { host: None, .. }) => {
+                let reason = format!("the agent of host {} belongs to no cluster", host.name);
+                return Err(Error::refused(reason));
             }
             Ok(AgentResponse::Denied(Denial { text, .. })) => {
                 return Err(Error::refused(format!("the agent of host {}: {text}", host.name)));

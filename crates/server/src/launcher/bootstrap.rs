@@ -67,7 +67,7 @@ pub(crate) fn catalog_hosts(config: &ClusterConfig) -> impl Iterator<Item = (Hos
             agent_addresses: written.agent.clone(),
             rack: host.rack.clone(),
             storage: host.storage.clone(),
-            program: config.program.clone(),
+            program: config.program().map(str::to_owned),
         };
         (host, row)
     })
@@ -403,7 +403,7 @@ impl<'a> ClusterCreation<'a> {
             source: Vec::new(),
             max_rate_bytes: None,
             settings: self.config.coordinator_settings(),
-            program: Vec::new(),
+            program: None,
         }
     }
 

@@ -128,7 +128,7 @@ impl HostSurvey {
                 self.backup = backup;
             }
 
-            let host = if name.is_empty() { host } else { Host { name, ..host } };
+            let host = Host { name: name.unwrap_or(host.name), ..host };
             if awaits_generation_check {
                 self.awaiting_generation_check.insert(host.name.clone());
             }

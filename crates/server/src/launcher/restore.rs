@@ -214,7 +214,7 @@ impl<'a> ClusterRestore<'a> {
             request: self.request.clone(),
             plan: self.plan.clone(),
             cluster,
-            program: self.config.program.clone(),
+            program: self.config.program().map(str::to_owned),
             instances: placed
                 .map(|placed| RestoreTarget {
                     shard: placed.shard,
@@ -319,7 +319,7 @@ fn check_fit(
              `archive` in the cluster file"
         );
     }
-    if plan.layout.is_key_value != config.program.is_empty() {
+    if plan.layout.is_key_value != config.program().is_none() {
         bail!(
             "another program has written the archive; give the cluster file the `program` of the \
              source"

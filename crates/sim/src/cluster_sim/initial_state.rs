@@ -100,13 +100,13 @@ impl ClusterSim {
                 source: Vec::new(),
                 max_rate_bytes: None,
                 settings: BTreeMap::new(),
-                program: Vec::new(),
+                program: None,
             };
 
             let nodes = CATALOG_NODES.filter(|node| self.nodes[*node].host == number);
             let state = AgentState {
                 generation_state: GenerationState::new(CLUSTER),
-                host: host_name(number),
+                host: Some(host_name(number)),
                 specs: nodes.map(|node| (dbid(node), spec(node))).collect(),
                 ..AgentState::default()
             };

@@ -294,7 +294,7 @@ impl ClusterSim {
             agent_addresses: vec![agent_address(host)],
             rack: None,
             storage: None,
-            program: Vec::new(),
+            program: None,
         });
 
         let nodes = if self.control.plan.expands {

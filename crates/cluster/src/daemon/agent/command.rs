@@ -24,17 +24,17 @@ pub(super) enum SegmentProgram<'a> {
     /// The agent's own file names it. That file is trusted, so it may be any command.
     OfAgent { path: &'a str, arguments: &'a [String] },
     /// The cluster names it. That name has come over the network, so the file is checked first.
-    OfCluster { path: &'a str, arguments: &'a [String] },
+    OfCluster { path: &'a str },
     /// Neither names one, so the agent's own executable serves as the key-value store.
     BuiltIn,
 }
 
 impl<'a> SegmentProgram<'a> {
     /// Chooses between the `program` of the agent's file and that of the cluster file.
-    pub(super) fn choose(of_agent: &'a [String], of_cluster: &'a [String]) -> Self {
-        match (of_agent.split_first(), of_cluster.split_first()) {
+    pub(super) fn choose(of_agent: &'a [String], of_cluster: Option<&'a str>) -> Self {
+        match (of_agent.split_first(), of_cluster) {
             (Some((path, arguments)), _) => Self::OfAgent { path, arguments },
-            (None, Some((path, arguments))) => Self::OfCluster { path, arguments },
+            (None, Some(path)) => Self::OfCluster { path },
             (None, None) => Self::BuiltIn,
         }
     }
@@ -46,8 +46,8 @@ impl<'a> SegmentProgram<'a> {
                 command.args(arguments);
                 Ok(command)
             }
-            Self::OfCluster { path, arguments } => {
-                let checked = instance_program::check(Path::new(path), arguments)?;
+            Self::OfCluster { path } => {
+                let checked = instance_program::check(Path::new(path))?;
                 let mut command = Command::new(checked);
                 command.arg0(path);
                 Ok(command)
@@ -63,7 +63,7 @@ pub(super) fn for_instance(
     spec: &InstanceSpec,
     config_file: &Path,
 ) -> Result<Command, Error> {
-    let program = SegmentProgram::choose(&agent.program, &spec.program);
+    let program = SegmentProgram::choose(&agent.program, spec.program.as_deref());
     let mut command;
     if spec.is_segment() {
         command = program.command()?;

@@ -89,7 +89,7 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
         },
         fts_probe_timeout: (shard == CATALOG).then_some(fts_probe_timeout),
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
-        has_embedders_program: !spec.program.is_empty(),
+        has_embedders_program: spec.program.is_some(),
         identity: Identity { cluster, shard, instance, log, segment_bytes },
         settings: listed_settings(&spec.settings),
         store: listed_settings(&spec.settings),
@@ -160,7 +160,7 @@ mod tests {
             source: Vec::new(),
             max_rate_bytes: None,
             settings: BTreeMap::from([("replica_grace".to_owned(), 300)]),
-            program: Vec::new(),
+            program: None,
         }
     }
 

@@ -106,7 +106,7 @@ struct Refusal {
 
 impl OwnNames {
     fn of(state: &AgentState) -> Option<Self> {
-        state.is_claimed().then(|| Self { cluster: state.cluster(), host: state.host.clone() })
+        Some(Self { cluster: state.cluster(), host: state.claimed_host()?.to_owned() })
     }
 
     /// Refuses a wrong name. Otherwise returns how much the client has named, which decides the

@@ -111,7 +111,8 @@ impl Restores {
         let path = self.dir.join(format!("task-{number}"));
         save(&path, task)?;
 
-        let mut command = SegmentProgram::choose(&self.program, &job.program).command()?;
+        let mut command =
+            SegmentProgram::choose(&self.program, job.program.as_deref()).command()?;
         command.args([RESTORE_COMMAND, "--config"]).arg(&path);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         command::die_with_agent(&mut command);

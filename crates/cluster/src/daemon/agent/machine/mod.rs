@@ -64,7 +64,8 @@ pub(super) struct Machine {
     record: Record,
     quarantine_reason: Option<String>,
     cluster: ClusterId,
-    host: String,
+    /// `None` until the agent is claimed.
+    host: Option<String>,
     /// The agent's encoded catalog backup, which shows whether `catalog` is up to date.
     backup: Option<Bytes>,
     catalog: CatalogState,
@@ -149,7 +150,7 @@ impl Machine {
             "this machine is quarantined from the cluster: host {} was at {}, and {cause}. \
              If it is a copy, use `outrigger start --cluster COPY.toml --new-id`; if the host \
              has moved, use `--readdress` instead",
-            self.host,
+            self.host.as_deref().unwrap_or_default(),
             recorded.join(", ")
         );
 
@@ -300,7 +301,7 @@ impl Machine {
 
     /// Returns the row of this machine's host.
     fn host_in<'a>(&self, catalog: &'a CatalogState) -> Option<&'a Host> {
-        catalog.hosts.get(&self.host)
+        catalog.hosts.get(self.host.as_ref()?)
     }
 }
 
