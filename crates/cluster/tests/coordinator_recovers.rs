@@ -556,7 +556,7 @@ fn replicas_that_cannot_be_added_or_removed_are_refused() {
     };
 
     let mut add = |rows| fleet.denied(&addition(Vec::new(), rows));
-    assert!(add(on("sdw1")).contains("a replica on host sdw1 already"));
+    assert!(add(on("sdw1")).contains("already has a replica on host sdw1"));
     assert!(add(on("sdw9")).contains("no host"));
 
     let (_, third) = third_replica();
