@@ -236,7 +236,7 @@ fn an_encrypted_archive_needs_its_key() {
     let lock = outrigger_wal::internals::disk::DirLock::acquire(&second.path(MIRROR)).unwrap();
     second.expect_refusal("wipe cluster.toml -a", "sdw2");
     drop(lock);
-    assert!(book.run(&mut second, "wipe").contains("gpseg0 keeps files"));
+    assert!(book.run(&mut second, "wipe").contains("gpseg0 was kept"));
     second.shell(&format!("test ! -e {PRIMARY} && rm {MIRROR}/notes && rmdir {MIRROR}")).ok();
     second.write_cluster_file("new.toml", 2, PATIENT);
     second.ask(&format!("restore {from} --to latest new.toml -a")).ok();
