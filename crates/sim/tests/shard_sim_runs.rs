@@ -132,6 +132,14 @@ fn ordinary_events_leave_a_group_with_full_redundancy_and_every_commit() {
 
 #[test]
 #[ignore = "slow"]
+fn a_replica_that_serves_in_an_epoch_which_its_process_gave_up_takes_a_new_one() {
+    let seed = 962_097;
+    let summary = Runner::new(Suite::Group).run_seeds(seed..seed + 1, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn an_old_primary_gives_way_to_a_distant_successor_after_a_switchover_or_a_lost_tie() {
     for seed in [800_024, 902_894] {
         let summary = Runner::new(Suite::Ordinary).run_seeds(seed..seed + 1, 1);

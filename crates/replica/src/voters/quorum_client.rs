@@ -636,18 +636,27 @@ impl QuorumClient {
     /// be promoted in it again, and answers the configuration by proposing the next epoch (S5).
     fn is_restart(&self, config: &ShardConfig) -> bool {
         let has_begun = |position: ReplicaPosition| position.epoch >= config.epoch.number;
-        (!self.has_held_epoch && self.proposer.position().is_none_or(has_begun))
+        let is_unpromoted = !self.has_held_epoch && !self.acts_as_primary();
+        (is_unpromoted && self.proposer.position().is_none_or(has_begun))
             || !self.rules.enforces(Rule::S8OwnEpoch)
+    }
+
+    /// Returns whether the replica says that it acts as primary. This does not depend on what the
+    /// client has told it, because a value can be recorded after the client has given up on it.
+    fn acts_as_primary(&self) -> bool {
+        let fitness = self.proposer.position().map(|position| position.fitness);
+        matches!(fitness, Some(Fitness::Working(_) | Fitness::Blocked(_)))
     }
 
     /// Returns when to read again, if the replica still acts as primary although the proposer has
     /// lost its epoch. Such a replica neither reads nor misses a primary, and can record nothing.
     fn next_read_without_epoch(&self) -> Option<Micros> {
         let is_primary = |config: &ShardConfig| config.primary == self.identity.instance;
-        let has_lost_epoch = self.has_held_epoch
+        let was_promoted =
+            self.has_held_epoch && self.last_notified.as_ref().is_some_and(is_primary);
+        let has_lost_epoch = (was_promoted || self.acts_as_primary())
             && self.goal == Goal::Idle
             && self.proposer.recorded().is_none()
-            && self.last_notified.as_ref().is_some_and(is_primary)
             && self.rules.enforces(Rule::S8OwnEpoch);
         has_lost_epoch.then(|| self.goal_since.plus(self.options.resend_interval))
     }
