@@ -51,8 +51,12 @@ fn an_agent_warns_if_another_user_could_replace_its_directory() {
     let hosts = Hosts::new(1, 1, "");
     hosts.shell("chmod 777 data/sdw1").ok();
     let _unit = Unit::start(&hosts);
-    let log = fs::read_to_string(hosts.path("agent.log")).unwrap();
-    assert!(log.contains("sdw1 is writable by everybody"), "{log}");
+
+    // A thread of its own writes the log, so the warning may appear after the agent is ready.
+    eventually("the agent has logged its warning", || {
+        let log = fs::read_to_string(hosts.path("agent.log")).unwrap();
+        if log.contains("sdw1 is writable by everybody") { Ok(()) } else { Err(log) }
+    });
 }
 
 #[test]
