@@ -497,7 +497,8 @@ impl Detection {
 }
 
 /// Returns the instances that should run and are part of their shard's configuration. The replicas
-/// of the catalog are left out, because only an administrator activates a standby.
+/// of the catalog are left out, because the coordinator cannot fail itself over
+/// ([`super::standby`]).
 fn instances_to_watch(
     catalog: &ServedCatalog,
     state: &CatalogState,

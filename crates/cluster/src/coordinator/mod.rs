@@ -311,6 +311,8 @@ impl Coordinator {
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
 
+        // Every change of the catalog makes a review due, so a promotion does not wait for the
+        // review's interval.
         if is_review_due {
             self.connections.push_configs(&self.catalog, out);
         }

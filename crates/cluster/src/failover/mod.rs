@@ -10,17 +10,25 @@
 //!    answers, the decision is [`Decision::Promote`].
 //! 4. The coordinator proposes a configuration with the next epoch and that mirror as primary
 //!    (`coordinator/failover.rs`). The [catalog](crate::catalog) records it by compare-and-swap.
-//! 5. The mirror receives the configuration and begins the epoch (`core/election.rs` in
-//!    `outrigger-replica`). It acknowledges nothing more to the old primary, which needed it for
-//!    every commit. So the old primary cannot commit, even if it was only thought to be dead.
+//! 5. The mirror receives the configuration and begins the epoch (`core/configuration.rs` and
+//!    `core/election.rs` in `outrigger-replica`). It acknowledges nothing more to the old primary,
+//!    which needed it for every commit. So the old primary cannot commit, even if it was only
+//!    thought to be dead.
+//! 6. The promotion leaves the in-sync set as it is. So the new primary of a pair commits only once
+//!    the old one follows it, or once it has had the old one removed from the set, like any absent
+//!    mirror (`core/peers/membership.rs`). `min_in_sync` may forbid that removal.
+//!
+//! A *member* is a replica in the recorded in-sync set. The *register* is the shard's entry in the
+//! catalog, which holds its configuration and checks each change ([`outrigger_replica::Register`]).
 //!
 //! # Guarantees
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
 //!   its durable floor (S6) or that may be rebuilt at any moment. The labels are the safety rules
 //!   in `docs/design/failover.md`.
-//! - Nothing is promoted while the primary answers, unless it has stepped down (S9), does not
-//!   start to serve, or has lost all connections. A primary that has begun to serve is never
-//!   replaced for being slow, however long a transaction holds its store.
+//! - Nothing is promoted while the primary answers, unless its heartbeats show a failure such as a
+//!   hanging disk ([`FailureReason`]), or it has stepped down (S9), does not start to serve, or has
+//!   lost all connections. A primary that has begun to serve is never replaced because its store is
+//!   slow, however long a transaction holds it.
 //! - A decision is only a proposal: the register checks it again, and epochs fence it.
 //! - The same state yields the same decision, so a lost answer costs only a repetition.
 //!

@@ -21,7 +21,8 @@ pub enum DetectorInput {
         from: InstanceId,
         heartbeat: Heartbeat,
     },
-    /// The host of an instance refused the connection: no process listens at the port.
+    /// The host of an instance refused a heartbeat request: no process listens at the port. The
+    /// request is a datagram, and a connected UDP socket reports this as a refused connection.
     ConnectionRefused { instance: InstanceId },
     /// An instance connected to the coordinator.
     Connected { instance: InstanceId },
@@ -30,8 +31,8 @@ pub enum DetectorInput {
     /// The agent saw the process of an instance exit.
     Exited {
         instance: InstanceId,
-        /// The incarnation that exited, if the agent knows it. Later heartbeats of that process do
-        /// not count.
+        /// The incarnation that exited, if it is known. Later heartbeats of that process do not
+        /// count. The status of an agent has no incarnation, so the coordinator passes `None`.
         incarnation: Option<u64>,
     },
     /// The connection to the agent of an instance closed.

@@ -1,6 +1,7 @@
 //! The health of an instance, as the coordinator sees it.
 //!
-//! Only [`Health::Dead`] leads to a failover. [`super::monitor`] derives the health.
+//! [`super::monitor`] derives the health. [`Health::Dead`] leads to a failover, but
+//! [`crate::failover`] also replaces a primary that is up and cannot serve.
 
 use std::time::Duration;
 
@@ -11,13 +12,14 @@ use outrigger_wal::{Lsn, Micros};
 pub enum Health {
     /// It answers heartbeats.
     Up,
-    /// A heartbeat is overdue, one connection attempt was refused, the connection was lost, or the
-    /// instance was never heard. This has no consequences yet.
+    /// A heartbeat or a write is overdue, one connection attempt was refused, the connection was
+    /// lost, or the instance was never heard. This starts no failover.
     Suspect {
         /// When it last answered, or else when the detector began to watch it.
         since: Micros,
     },
-    /// It answers heartbeats, and recovers its log.
+    /// It answers heartbeats, and recovers its own log after a start. This is crash recovery, not
+    /// the catching up that follows `outrigger recover`.
     Recovering {
         /// The position of the recovery, if known.
         at: Option<Lsn>,
@@ -51,7 +53,8 @@ pub enum FailureReason {
     Stuck,
     /// It reports a failure itself.
     Failed,
-    /// It is the recorded primary and answers, but does not start to serve.
+    /// It is the recorded primary and answers, but does not start to serve, or has lost all its
+    /// connections. The detector never reports this, because it does not know who is primary.
     NotServing,
 }
 

@@ -7,6 +7,10 @@
 //! reports its exit, its port refuses connections, it stays silent, or its heartbeats show that it
 //! cannot work ([`FailureReason`]).
 //!
+//! Heartbeats travel as UDP datagrams, which `daemon/heartbeat_prober` sends and
+//! `daemon/heartbeat_responder.rs` answers. A *refused connection* is the host's refusal of such a
+//! datagram, whereas a *lost connection* is the instance's TCP connection to the coordinator.
+//!
 //! Each instance has a [`monitor`] of its own, so a slow instance delays no other. A step visits
 //! only the monitors that its event or the time concerns.
 //!
