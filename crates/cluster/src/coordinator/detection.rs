@@ -40,7 +40,7 @@ use crate::failover::readiness::{Readiness, WaitReason};
 
 /// After this many answers in a row over the connection alone, the state of the cluster reports
 /// that the network drops datagrams.
-const LINK_ONLY_ANSWERS: u32 = 10;
+const CONNECTION_ONLY_ANSWERS: u32 = 10;
 /// A primary dials its mirror at least once a second, so no working link is without a stream for
 /// this long.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ pub(super) struct Detection {
     /// and have no other effect.
     unreachable_addresses: BTreeMap<InstanceId, Vec<String>>,
     /// How often in a row an instance answered over its connection, and to no datagram.
-    link_only: BTreeMap<InstanceId, u32>,
+    connection_only: BTreeMap<InstanceId, u32>,
     /// Since when the primary of a shard has had no connection to the coordinator or its mirrors.
     isolated_since: BTreeMap<ShardId, Micros>,
     /// Since when a mirror has not heard its primary, although both are up.
@@ -87,7 +87,7 @@ impl Detection {
             floors: BTreeMap::new(),
             epochs: BTreeMap::new(),
             unreachable_addresses: BTreeMap::new(),
-            link_only: BTreeMap::new(),
+            connection_only: BTreeMap::new(),
             isolated_since: BTreeMap::new(),
             unlinked_since: BTreeMap::new(),
             forgotten_attempts: BTreeMap::new(),
@@ -280,10 +280,10 @@ impl Detection {
 
     /// Returns whether an instance must be asked over its connection too, because it has missed a
     /// datagram or has answered only there.
-    pub(super) fn needs_link(&self, instance: InstanceId, now: Micros) -> bool {
+    pub(super) fn must_ask_over_connection(&self, instance: InstanceId, now: Micros) -> bool {
         let last_heard = self.observation(instance).and_then(|observation| observation.last_heard);
         let limit = self.options().interval().saturating_mul(3) / 2;
-        self.link_only.contains_key(&instance)
+        self.connection_only.contains_key(&instance)
             || last_heard.is_none_or(|heard_at| now.since(heard_at) > limit)
     }
 
@@ -292,20 +292,23 @@ impl Detection {
         self.watched.get(&instance).copied()
     }
 
-    pub(super) fn heard_over_link(&mut self, instance: InstanceId) {
-        let answers = self.link_only.entry(instance).or_default();
+    pub(super) fn heard_over_connection(&mut self, instance: InstanceId) {
+        let answers = self.connection_only.entry(instance).or_default();
         *answers = answers.saturating_add(1);
     }
 
     pub(super) fn heard_by_datagram(&mut self, instance: InstanceId) {
-        self.link_only.remove(&instance);
+        self.connection_only.remove(&instance);
     }
 
     /// Returns whether an instance answers over its connection, and to no datagram. A few lost
     /// datagrams, as while it starts, do not count.
-    pub(super) fn is_link_only(&self, instance: InstanceId) -> bool {
+    pub(super) fn is_connection_only(&self, instance: InstanceId) -> bool {
         self.is_up(instance)
-            && self.link_only.get(&instance).is_some_and(|answers| *answers >= LINK_ONLY_ANSWERS)
+            && self
+                .connection_only
+                .get(&instance)
+                .is_some_and(|answers| *answers >= CONNECTION_ONLY_ANSWERS)
     }
 
     pub(super) fn set_unreachable_addresses(

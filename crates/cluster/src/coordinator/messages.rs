@@ -107,7 +107,7 @@ impl Coordinator {
     fn handle_heartbeat(&mut self, instance: InstanceId, body: &Bytes, out: &mut Vec<Action>) {
         match Heartbeat::decode(body) {
             Ok(heartbeat) => {
-                self.detection.heard_over_link(instance);
+                self.detection.heard_over_connection(instance);
                 self.detect(DetectorInput::Heartbeat { from: instance, heartbeat }, out);
             }
             Err(error) => tracing::debug!(%instance, %error, "received an invalid heartbeat"),
@@ -216,7 +216,7 @@ impl Coordinator {
         let mut pings = Vec::new();
         for action in &out[earlier_actions..] {
             if let Action::Ping { ping, .. } = action
-                && self.detection.needs_link(ping.to, self.now)
+                && self.detection.must_ask_over_connection(ping.to, self.now)
             {
                 pings.push(*ping);
             }

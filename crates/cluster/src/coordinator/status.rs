@@ -162,7 +162,7 @@ impl Coordinator {
     /// Returns where an instance does not answer, although it answers elsewhere.
     fn unreachable_addresses(&self, row: &Instance) -> Vec<String> {
         let mut silent = self.detection.unreachable_addresses(row.instance);
-        if self.detection.is_link_only(row.instance) {
+        if self.detection.is_connection_only(row.instance) {
             for address in &row.addresses {
                 silent.push(format!("{address} (UDP; it answers on TCP)"));
             }
