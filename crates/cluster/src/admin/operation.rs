@@ -13,8 +13,10 @@ use super::{ClusterSpec, OperationId, Outcome, RecoverMode, ReplicaResult};
 /// What an operation is to achieve.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Task {
-    /// Recover in place every replica that is down or out of sync.
+    /// Recover in place every replica that is down or out of sync. The coordinator selects them.
     Recover(RecoverMode),
+    /// Remove, add and recover the replicas that the plan lists. `outrigger recover` submits its
+    /// plan as this task, so that it acts only on the replicas that the command has selected.
     ChangeReplicas(Box<ReplicaPlan>),
     /// Add shards on new hosts, and move rows to them.
     Expand(ClusterSpec),

@@ -12,8 +12,14 @@
 //!    has retained. So only what was missed is copied.
 //! 3. When the replica has caught up, the primary has it added to the in-sync set (S4).
 //! 4. If the replica cannot continue, as when its log is corrupt or the missing log was recycled,
-//!    its process exits. Only then does the coordinator *escalate* to a repair or a rebuild, at the
-//!    pace of [`super::recovery_schedule`].
+//!    its process exits (`RebuildSignal` in `daemon/instance.rs`, if it needs a base backup). Only
+//!    then does the coordinator *escalate* to a repair or a rebuild, at the pace of
+//!    [`super::recovery_schedule`].
+//!
+//! Steps 2 and 3 are ordinary replication, so their code is in other crates. `compare_histories` in
+//! `outrigger-net` finds the divergence point. In `outrigger-replica`, `core/mirror.rs` truncates
+//! the log, `core/slots.rs` retains log for an absent replica within a budget, and
+//! `core/peers/membership.rs` changes the in-sync set.
 //!
 //! # Guarantees
 //! - The primary is never rebuilt. An in-sync mirror is rebuilt only if `min_in_sync` keeps it in

@@ -301,7 +301,8 @@ impl ReplicaCore {
         self.is_log_compared = true;
 
         // Replicas may have truncated their logs since an earlier epoch. Only the common retention
-        // point is certain.
+        // point (`retain_from`) is certain, so each replication slot starts there. Mirrors retain
+        // their log from that point too, so a deposed primary can catch up from its successor.
         self.control.slots.clear();
         let generation = self.control_writer.persist();
 

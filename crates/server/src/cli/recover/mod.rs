@@ -11,9 +11,13 @@
 //! - `Auto`, shown as "Incremental": the replica keeps its files. The primary compares their logs,
 //!   the replica truncates its own where they diverge, and the primary streams the rest. So only
 //!   the missed log is sent. If the replica cannot continue from its files, or the primary has
-//!   recycled that log, the coordinator escalates to a rebuild.
-//! - `Full`: the agent runs `outrigger rebuild`, which fetches a snapshot of the primary's store
-//!   and the log from there on. A replica in a new place always begins this way.
+//!   recycled that log, the coordinator escalates to a repair or a rebuild.
+//! - `Full`: the agent runs `outrigger rebuild`, which fetches a base backup: a snapshot of the
+//!   primary's store, and the log from there on. Chunks that are unchanged in the replica's old
+//!   store are not sent. A replica in a new place always begins this way.
+//!
+//! The coordinator's part is in `outrigger-cluster`: `coordinator/operations/recovery.rs` runs the
+//! operation, and `coordinator/replica_recovery.rs` readmits and escalates.
 
 mod file;
 pub(super) mod lost_commits;
@@ -135,7 +139,8 @@ impl Recover {
     async fn carry_out(&self, plan: Plan, state: &ClusterState) -> Result<Verdict, Error> {
         let client = &self.client;
 
-        // A plan that only follows recoveries which are under way needs no confirmation.
+        // A plan that only follows recoveries which are under way, or starts the standby, is not
+        // confirmed.
         if plan.changes_something() || self.confirm.dry_run.is_set {
             check_data_dirs(client, state, &plan.hosts, &plan.rows).await?;
             self.confirm.plan(&plan.page(state), client, "Recover these segments?").await?;

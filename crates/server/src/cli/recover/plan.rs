@@ -220,7 +220,8 @@ impl Plan {
         self.recoveries.is_empty() && self.abandoned.is_empty() && self.standby.is_none()
     }
 
-    /// Returns whether the plan does more than follow what has already begun.
+    /// Returns whether the plan does more than follow what has already begun. A start or restart of
+    /// the standby does not count.
     pub(super) fn changes_something(&self) -> bool {
         !self.abandoned.is_empty() || self.recoveries.iter().any(|recovery| !recovery.in_progress)
     }

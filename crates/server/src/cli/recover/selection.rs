@@ -3,8 +3,10 @@
 //! A replica is selected for one of three reasons:
 //!
 //! - It is out of sync, or does not run. It catches up from its own files, unless `-F` is given.
-//! - It runs, but waits for its old store to close. Its process is restarted.
-//! - It is a mirror whose store is unsound. It is rebuilt in full.
+//! - It runs, but is *held by its old store*: work of an epoch that has ended still uses the store,
+//!   which therefore cannot close. Its process is restarted.
+//! - It is a mirror whose store is *unsound*, which means that the store is corrupt or supplies no
+//!   snapshot. It is rebuilt in full.
 
 use std::fmt;
 
