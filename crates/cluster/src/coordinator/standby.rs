@@ -5,11 +5,15 @@
 //! (S8).
 //!
 //! # Activation
-//! 1. `outrigger standby activate` sends its request to the standby, whose event loop
-//!    (`daemon/coordinator`) passes it to the voters. In a planned switchover the standby asks by
-//!    itself, in [`super::Coordinator::take_over_if_planned`].
-//! 2. The voters record a configuration with a higher epoch and the standby as primary, but only if
-//!    it is in the in-sync set, and so has every commit of the catalog.
+//! The code for this is not here, but starts in `daemon/coordinator/standby.rs`.
+//!
+//! 1. `outrigger standby activate` sends its request to the standby, which asks the voters. In a
+//!    planned switchover the standby asks by itself ([`super::Coordinator::take_over_if_planned`]).
+//!    If `coordinator_failover` is automatic, it also asks when neither it nor a majority of the
+//!    voters hears the coordinator (`QuorumClient::consider_takeover`).
+//! 2. The voters record a configuration with a higher epoch and the standby as primary. The standby
+//!    proposes that only if their newest configuration has it in the in-sync set, so that it has
+//!    every commit of the catalog (`PaxosProposer::ineligibility`).
 //!    [`outrigger_replica::internals::voters`] has the protocol.
 //! 3. The standby's replica becomes primary like any promoted mirror, and
 //!    [`super::Input::Serving`] makes its coordinator serve.

@@ -54,7 +54,7 @@ pub(super) enum Goal {
 }
 
 impl Goal {
-    /// Activates the process's own replica. The voters refuse that unless it is a member.
+    /// Activates the process's own replica. The proposer refuses that unless it is a member.
     const fn takeover(nonce: u128) -> Self {
         Self::Activate { op: TAKEOVER_OP, nonce, attempts_left: 1 }
     }

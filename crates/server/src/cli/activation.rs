@@ -8,8 +8,10 @@
 //!    commit no further one.
 //! 4. The command waits until the standby answers as the coordinator.
 //!
-//! If either condition fails, only `--lost` helps. With it the command forces a recovery instead
-//! ([`super::forced_recovery`]).
+//! Without that majority, or with a standby that is out of sync, only `--lost` helps. With it the
+//! command forces a recovery instead ([`super::forced_recovery`]).
+//!
+//! The standby's part is in `daemon/coordinator/standby.rs` in `outrigger-cluster`.
 
 use std::time::Duration;
 

@@ -4,8 +4,9 @@
 //! the coordinator is, but the only order that it takes is to become the coordinator:
 //!
 //! 1. The activation is started by `outrigger standby activate`, by an operation that moves the
-//!    coordinator, or, with automatic takeover, by the voters' client once the coordinator is
-//!    silent.
+//!    coordinator, or, if `coordinator_failover` is automatic, by the voters' client once the
+//!    coordinator is silent. That client is `VoterClient` in `outrigger-node`, which drives
+//!    `QuorumClient` in `outrigger-replica`.
 //! 2. The voters' client has a majority of the voters record a new epoch with this replica as the
 //!    catalog's primary (S8). It refuses unless their newest configuration lists this replica as in
 //!    sync. The voters then refuse the old coordinator, so that one cannot go on alone.
