@@ -1,4 +1,4 @@
-//! The requests of administrators that concern the archive.
+//! Administrators' requests to read or change the archive.
 //!
 //! A command may run on a machine that cannot reach the archive. The coordinator then reads or
 //! changes it on the command's behalf.
@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::record::CODEC;
 
-/// A request for the archive that the cluster writes.
+/// A request to read or change the cluster's own archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ArchiveRequest {
-    /// Read objects, and return the first part.
+    /// Read objects. The result may not fit into one message, so only its first part is returned.
     Read {
         id: ReadId,
         objects: Vec<ObjectRead>,
     },
-    /// Return the next part.
+    /// Return the next part of that result.
     Continue {
         id: ReadId,
     },
@@ -32,7 +32,7 @@ pub struct ReadId(pub u128);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectRead {
     pub name: String,
-    /// The most bytes to read of it.
+    /// The maximum number of bytes to read.
     pub max_bytes: u64,
 }
 
@@ -41,39 +41,44 @@ pub struct ObjectRead {
 pub enum ArchiveChange {
     /// Delete the restore point with this name.
     DeletePoint(String),
-    /// Have new snapshots taken.
+    /// Ask every shard for a new snapshot.
     RequestSnapshots,
-    /// Have the scheduled verification read some objects, given by the hashes of their names.
+    /// Report objects that a command found corrupt or missing, so that the coordinator checks them
+    /// too. Each number is the hash of an object's name.
     Suspect(Vec<u64>),
+    /// Stop reporting the objects that are known to be lost so far.
     AcceptLosses,
 }
 
 impl ArchiveRequest {
-    /// Describes the change for the history.
+    /// Describes the change for the configuration history. Returns `None` for a read, and for a
+    /// report of suspect objects, which only prompts a check.
     pub(crate) fn change(&self) -> Option<String> {
         let Self::Change(change) = self else { return None };
         match change {
             ArchiveChange::DeletePoint(name) => Some(format!("delete the restore point {name}")),
             ArchiveChange::RequestSnapshots => Some("take new snapshots".to_owned()),
-            ArchiveChange::AcceptLosses => Some("accept the losses of the archive".to_owned()),
+            ArchiveChange::AcceptLosses => {
+                Some("stop reporting the archive's known losses".to_owned())
+            }
             ArchiveChange::Suspect(_) => None,
         }
     }
 }
 
-/// Describes the request to store these encoded settings.
+/// Describes a request to store these encoded archive settings, for the configuration history.
 pub(super) fn describe_settings(encoded: &[u8]) -> String {
-    /// Decodes only the settings that have a location to write to.
+    /// The part of the settings that is described. Decoding fails if they have no location.
     #[derive(Deserialize)]
-    struct Written {
+    struct Destination {
         location: Location,
         options: ArchiveOptions,
     }
 
-    match CODEC.decode::<Written>(encoded) {
-        Ok(Written { location, options }) => {
+    match CODEC.decode::<Destination>(encoded) {
+        Ok(Destination { location, options }) => {
             format!("archive to {}, keeping {}", location.url, options.retention())
         }
-        Err(_) => "change the settings of the archive, with no archive to write to".to_owned(),
+        Err(_) => "change the archive settings; the cluster writes to no archive".to_owned(),
     }
 }

@@ -1,4 +1,6 @@
 //! Requests to an agent, and its responses. [`super::Agent`] handles them.
+//!
+//! Labels such as S0 refer to the safety rules in `docs/design/failover.md`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,7 +25,7 @@ use crate::catalog::tables::{Dbid, DesiredState};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AgentRequest {
-    /// Claim the agent for a cluster. An agent belongs to one cluster, for good.
+    /// Claim the agent for a cluster. It belongs to that cluster until it is wiped.
     Claim {
         cluster: ClusterId,
         /// The name of the agent's host in the cluster.
@@ -43,8 +45,8 @@ pub enum AgentRequest {
         /// lost. With `None`, the stored one stays.
         catalog_backup: Option<Bytes>,
     },
-    /// Start or stop a coordinator or standby on this host, for an administrator. A start also ends
-    /// the agent's wait for the generation check.
+    /// Start or stop a coordinator or standby on this host, for an administrator. After a start,
+    /// the agent no longer waits for its peers to confirm that no forced recovery has left it out.
     SetRunning {
         /// The coordinator or standby.
         dbid: Dbid,
@@ -76,10 +78,11 @@ pub enum AgentRequest {
     /// Return the state of this host's voter in [`AgentResponse::Voted`]. Nothing changes.
     ReadVoter,
     /// Return the agent's persistent state, the contents of the instances' control files, and the
-    /// checkpoint of a catalog. Nothing changes.
+    /// catalog's checkpoint if the host has a coordinator or standby. Nothing changes.
     Inspect,
-    /// Leave the present generation for one that is being started (S11). The answer is that of
-    /// [`Self::Inspect`] with the logs, once all processes have exited.
+    /// Stop all processes, and leave the present generation for the one that a forced recovery is
+    /// starting (S11). Once they have exited, the answer is that of [`Self::Inspect`], and also
+    /// describes each segment's log.
     Fence(Fence),
     /// Enter a generation that was started without this host.
     Readmit { cluster: ClusterId },
@@ -119,7 +122,8 @@ pub struct InstanceSpec {
     pub addresses: Vec<String>,
     pub data_dir: String,
     pub desired_state: DesiredState,
-    /// The run number of this specification. The agent carries out each number once.
+    /// The *run number*, which rises with each new order for the instance. The agent carries out
+    /// each number once, so that a repeated request does not start or rebuild the instance again.
     pub run: u64,
     /// The addresses of the coordinator and the standby.
     pub coordinators: Vec<String>,
@@ -128,7 +132,7 @@ pub struct InstanceSpec {
     pub voters: Vec<Vec<String>>,
     /// The addresses of the acting primary, from which a rebuild copies.
     pub source: Vec<String>,
-    /// The limit of a rebuild in bytes per second; `None` is no limit.
+    /// The rate limit of a rebuild in bytes per second; `None` is no limit.
     pub max_rate_bytes: Option<NonZeroU64>,
     /// Settings of its process, by name.
     pub settings: BTreeMap<String, u64>,
@@ -171,7 +175,7 @@ pub enum ProcessState {
     },
     /// Its data was rebuilt. It starts next.
     Rebuilt,
-    /// It exited by itself.
+    /// It exited although the agent had not asked it to.
     Exited {
         cause: ExitCause,
         /// The message for administrators.
@@ -203,7 +207,7 @@ pub enum ExitCause {
 }
 
 impl ExitCause {
-    /// Whether the process may have finished its work.
+    /// Returns whether the process may have finished its work. An unobserved exit counts too.
     #[must_use]
     pub const fn is_success(self) -> bool {
         matches!(self, Self::Completed | Self::Unobserved)
@@ -216,7 +220,7 @@ pub struct InstanceStatus {
     pub dbid: Dbid,
     pub shard: ShardId,
     pub instance: InstanceId,
-    /// The number of the specification that was carried out last, or is being carried out.
+    /// The run number that was carried out last, or is being carried out; 0 if there was none.
     pub run: u64,
     pub process: ProcessState,
     /// Why its last process exited, unless that was intended. This stays after the next start.
@@ -257,7 +261,7 @@ pub struct ControlState {
     pub coordinator_epoch: u64,
     /// Whether it may lack records that it has acknowledged (S6).
     pub is_lost: bool,
-    /// The last epoch and the current end of its log, if a short search finds them.
+    /// The last epoch and the end of its log; `None` if a quick look at the log did not find them.
     pub end: Option<DurableMark>,
     /// The log of a segment that is fenced for a new generation.
     pub log: Option<FencedLog>,
@@ -311,7 +315,7 @@ pub enum AgentResponse {
     },
     /// The state of the host's certificate files; `None` without TLS.
     Certificate(Option<CertificateReport>),
-    /// The state of the voter.
+    /// The answer to [`AgentRequest::ReadVoter`]. Despite the name, no vote was cast.
     Voted {
         /// The encoded `Acceptor`; `None` if the host has no voter that works.
         body: Option<Bytes>,
@@ -325,7 +329,7 @@ pub enum AgentResponse {
     },
     /// The agent's persistent state, and the control files of its instances.
     Inventory {
-        /// The generation of the cluster that claimed it; nil if none did yet.
+        /// The generation of the cluster that claimed it; the default value if none did yet.
         generation_state: GenerationState,
         /// The name of its host in the cluster; `None` until it is claimed.
         host: Option<String>,
@@ -333,7 +337,8 @@ pub enum AgentResponse {
         coordinator_epoch: u64,
         catalog_backup: Option<StoredCatalogBackup>,
         instances: Vec<InstanceInventory>,
-        /// Whether it has the only vote, and starts nothing until it has heard all other hosts.
+        /// Whether it has the only vote, and starts nothing until all other hosts have confirmed
+        /// that no forced recovery has left it out.
         awaits_generation_check: bool,
     },
     /// The agent belongs to no cluster any more.
@@ -343,12 +348,13 @@ pub enum AgentResponse {
     },
     /// The network, as this host sees it.
     Network(NetworkView),
+    /// The answer to [`AgentRequest::Watch`].
     Status {
         /// Increases with every change of the status.
         revision: u64,
         /// The cluster that claimed the agent; `None` if none did yet.
         cluster: Option<ClusterId>,
-        /// Whether it works in that generation. It does not if it is fenced or was left out.
+        /// Whether it may run instances: false if a forced recovery has fenced it or left it out.
         is_active: bool,
         /// The name of its host in the cluster; `None` until it is claimed.
         host: Option<String>,
@@ -371,6 +377,7 @@ impl Call for AgentRequest {
         Service::AgentAdmin,
     ];
 
+    /// Returns the service of the request, which decides who is allowed to send it.
     fn service(&self) -> Service {
         match self {
             Self::Watch { .. } => Service::AgentStatus,

@@ -2,6 +2,8 @@
 //!
 //! A request for another desired state only changes the specifications, and is answered once they
 //! are durable. [`super::processes`] then carries them out.
+//!
+//! Throughout, `op` is the number by which the agent's driver matches a response to its request.
 
 use std::collections::BTreeMap;
 
@@ -18,15 +20,17 @@ use crate::catalog::tables::{Dbid, DesiredState};
 
 /// The most by which an epoch may exceed the newest one that a host knows.
 const MAX_EPOCH_STEP: u64 = 1 << 20;
+/// The known epoch of a host that has not heard from any coordinator.
+const NO_EPOCH: u64 = 0;
 
 /// Returns whether elections can have led from the epoch `known` to `claimed`. A host that has seen
 /// no epoch yet accepts any.
 ///
-/// Each election adds one. A peer that could jump to the last number would leave none for the next
-/// coordinator, even after its certificate is revoked.
+/// Each election adds one. Without this limit, a compromised peer could claim `u64::MAX`, and no
+/// coordinator could ever take a higher epoch, even after that peer's certificate is revoked.
 #[must_use]
 pub(crate) const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
-    known == 0 || claimed.saturating_sub(known) <= MAX_EPOCH_STEP
+    known == NO_EPOCH || claimed.saturating_sub(known) <= MAX_EPOCH_STEP
 }
 
 /// The fields of [`AgentRequest::SetDesiredStates`].
@@ -80,8 +84,8 @@ impl Agent {
                 out.push(AgentAction::CheckDataDirs { op, specs });
             }
 
-            // The remaining requests need the vote or other files, so a driver that has those
-            // answers them itself.
+            // The remaining requests need I/O, so the agent's daemon answers them before they get
+            // here. They are denied only under another driver, such as the simulator.
             AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter => {
                 deny(op, "this agent has no voter", out);
             }
@@ -142,22 +146,24 @@ impl Agent {
         self.state.coordinator_epoch = coordinator_epoch;
         self.end_generation_check();
 
-        // Only a coordinator's orders include a catalog backup, and only their numbers ascend.
-        let mut is_late = false;
+        // Requests can overtake each other. Their numbers show that only if a coordinator sent
+        // them, and the stored catalog backup remembers the newest number. Commands that send
+        // orders without a backup always use number 0, so those never count as overtaken.
+        let mut is_overtaken = false;
         if let Some(body) = catalog_backup {
             let backup = StoredCatalogBackup { coordinator_epoch, number, body };
-            is_late = self.state.has_newer_backup_than(&backup);
+            is_overtaken = self.state.has_newer_backup_than(&backup);
             self.state.store_backup_if_newer(backup);
         }
 
         for (dbid, spec) in specs {
-            self.record_spec(dbid, spec, is_late);
+            self.record_spec(dbid, spec, is_overtaken);
         }
     }
 
-    /// Stores a specification unless it is outdated. `is_late` says that newer orders have arrived
-    /// before those that contain it.
-    fn record_spec(&mut self, dbid: Dbid, spec: InstanceSpec, is_late: bool) {
+    /// Stores a specification unless it is outdated. `is_overtaken` means that newer orders
+    /// arrived before those that contain it.
+    fn record_spec(&mut self, dbid: Dbid, spec: InstanceSpec, is_overtaken: bool) {
         let Some(known) = self.state.specs.get(&dbid) else {
             self.state.specs.insert(dbid, spec);
             return;
@@ -165,7 +171,7 @@ impl Agent {
 
         if known.instance == spec.instance {
             // A stop of the cluster keeps the run number, so the newer orders win a tie.
-            let is_current = spec.run > known.run || (spec.run == known.run && !is_late);
+            let is_current = spec.run > known.run || (spec.run == known.run && !is_overtaken);
             if is_current {
                 self.state.specs.insert(dbid, spec);
             }
@@ -191,7 +197,7 @@ impl Agent {
 
         let is_running = self.is_running(dbid);
         let Some(spec) = self.state.specs.get_mut(&dbid) else {
-            return deny(op, format!("instance {dbid} is not on this host"), out);
+            return deny(op, format!("dbid {dbid} is not on this host"), out);
         };
         if spec.is_segment() {
             return deny(op, "only the coordinator starts and stops primaries and mirrors", out);
@@ -216,7 +222,7 @@ impl Agent {
         spec.is_segment() && was_created && !spec.is_removed() && !self.is_running(dbid)
     }
 
-    /// S0: refuses other clusters and generations, and coordinators of a lower epoch.
+    /// Refuses other clusters and generations, and coordinators of a lower epoch (S0).
     fn check_coordinator(&self, cluster: ClusterId, coordinator_epoch: u64) -> Result<(), Denial> {
         self.check_cluster(cluster)?;
         self.check_generation(cluster)?;
@@ -241,8 +247,7 @@ impl Agent {
         if coordinator_epoch < known_epoch {
             let text = format!(
                 "refused a coordinator of epoch {coordinator_epoch}: this agent follows a newer \
-                 one of epoch {known_epoch}; make the old one a standby with `outrigger \
-                 standby init`"
+                 one of epoch {known_epoch}"
             );
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
         }

@@ -1,8 +1,8 @@
-//! A survey: one round in which the coordinator sends an order to all instances.
+//! A survey: one round in which the coordinator sends an archiving order to all instances.
 //!
 //! Each instance answers with the status of its archiver, and a primary also with its position in
-//! the log. The positions form a consistent cut if every shard has reported one, and the partition
-//! map was the same before and after.
+//! the log. The positions form a *consistent cut*, a point to which all shards can be restored
+//! together, if every shard has reported one and the partition map was the same before and after.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use super::instance::{Order, Outcome};
 use super::settings::{ArchiveReport, ArchiveSettings, ShardReport};
 use crate::catalog::{Catalog, CatalogState};
 
+/// How long one instance may take to accept the connection and answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most errors that one report spells out, so that it fits into a message.
 const MAX_FAILURES: usize = 64;
@@ -29,26 +30,27 @@ pub(super) struct Survey {
     pub(super) layout: Layout,
     /// `None` if a primary did not answer, or the partition map changed meanwhile.
     pub(super) cut: Option<ConsistentCut>,
-    /// Whether no rows move, and no shard waits for any.
+    /// Whether no expansion is under way: no rows are moving, and every shard is in the layout.
     pub(super) is_settled: bool,
-    /// Whether an instance has written to this URL before; `None` if none answered.
+    /// Whether an instance has written to the archive's URL before; `None` if none answered.
     pub(super) has_archive: Option<bool>,
     pub(super) shards: Vec<ShardReport>,
 }
 
 impl Survey {
-    /// Adds the new shards of an embedder's program to the layout, once `ready` counts all shards.
+    /// Adds the new shards of an expansion to the layout, once all shards are ready for rows. This
+    /// applies only if the cluster runs an embedder's program instead of the key-value store.
     ///
-    /// Its clients write to them as soon as the catalog lists them, and no older shard has that
-    /// data, so the archive has to list them first. `admitted` remembers them for later surveys,
-    /// because the catalog may list them at any moment from then on.
-    pub(super) fn admit_new_shards(&mut self, ready: usize, admitted: &mut BTreeSet<i32>) {
+    /// That program's clients write to a new shard as soon as the partition map lists it, and no
+    /// older shard has that data, so the archive has to list the shard first. `admitted` remembers
+    /// the shards for later surveys, because the map may list them at any moment from then on.
+    pub(super) fn admit_new_shards(&mut self, ready_shards: usize, admitted: &mut BTreeSet<i32>) {
         if self.layout.is_key_value || self.layout.map.is_none() {
             return;
         }
 
         let all: BTreeSet<_> = self.shards.iter().map(|report| report.shard.0).collect();
-        if ready == all.len() {
+        if ready_shards == all.len() {
             admitted.extend(&all);
         }
         self.layout.shards.extend(&*admitted);
@@ -60,8 +62,8 @@ impl ArchiveReport {
     pub(super) fn note_survey(&mut self, survey: &Survey) {
         self.shards.clone_from(&survey.shards);
 
-        // No other shard has what an embedder's clients write to one that they are shown, so the
-        // archive must have it even if no cut could be recorded.
+        // An embedder's clients write to every shard in the layout, and no other shard has that
+        // data. So the archive is expected to have each of them, even if no cut was recorded.
         if !survey.layout.is_key_value {
             self.layout_shards.extend(survey.layout.shards.iter().copied().map(ShardId));
         }
@@ -110,9 +112,11 @@ struct Response {
 /// The answers of a round, by shard.
 struct Answers {
     reports: BTreeMap<i32, Vec<ShardReport>>,
+    /// The position of each primary. The archive identifies a shard by its plain number.
     positions: BTreeMap<i32, Position>,
     /// As [`Survey::has_archive`].
     has_archive: Option<bool>,
+    /// The number of errors so far, which is compared with `MAX_FAILURES`.
     failures: usize,
 }
 
@@ -142,16 +146,17 @@ impl Answers {
     }
 
     /// Returns whether the positions form a cut of `layout`, which was read before they were taken.
-    fn form_cut(&self, layout: &Layout, catalog: &Catalog) -> bool {
+    fn is_consistent_cut(&self, layout: &Layout, catalog: &Catalog) -> bool {
         let is_complete = layout.map.is_some()
             && layout.shards.iter().all(|shard| self.positions.contains_key(shard));
 
-        // ORDER: the map is read before and after all positions.
+        // ORDER: the layout is read again after all positions were taken. If it has changed, rows
+        // may have moved between two shards' positions.
         is_complete && !is_in_transit(catalog, layout) && *layout == catalog.read(self::layout)
     }
 }
 
-/// Conducts surveys.
+/// Runs surveys, and reuses its connections from one to the next.
 pub(super) struct Surveyor {
     client: RpcClient,
     /// The connections to the instances that answered last time.
@@ -175,7 +180,7 @@ impl Surveyor {
             answers.add(&from, outcome);
         }
 
-        let is_cut = answers.form_cut(&layout, catalog);
+        let is_cut = answers.is_consistent_cut(&layout, catalog);
         let Answers { reports, positions, has_archive, .. } = answers;
         let has_no_moves = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
         Survey {
@@ -228,11 +233,12 @@ async fn send_order(
     Some(Response { from: target, outcome, connection })
 }
 
-/// Returns whether this is a second site between two layouts, where a row may be in no shard.
+/// Returns whether this cluster is a second site whose layout differs from the one that it follows.
+/// Its shards replay a move of rows independently, so a row may be in none of them meanwhile.
 fn is_in_transit(catalog: &Catalog, layout: &Layout) -> bool {
     match catalog.read(ArchiveSettings::of) {
         Ok(settings) => settings.follow.is_some_and(|follow| follow.is_in_transit(layout)),
-        // A newer release has written the settings, so we must assume that it is.
+        // A newer release has written the settings. Assume a transit, which only costs a cut.
         Err(_) => true,
     }
 }
@@ -252,7 +258,7 @@ pub(crate) fn layout(state: &CatalogState) -> Layout {
 }
 
 /// Combines the reports of a shard's replicas. They have read the archive at different times, so
-/// the most advanced report counts.
+/// the most advanced report counts: the one that can restore the latest time, then the least lag.
 fn merge(shard: ShardId, reports: &[ShardReport]) -> ShardReport {
     let newest = reports
         .iter()
@@ -263,6 +269,7 @@ fn merge(shard: ShardId, reports: &[ShardReport]) -> ShardReport {
     let failures = reports.iter().flat_map(|report| &report.archive.failure);
     archive.failure = Failure::most_relevant(failures).cloned();
 
+    // Among equally advanced followers, one that reports a failure wins, so that it is shown.
     let follow = reports
         .iter()
         .map(|report| &report.follow)
@@ -281,7 +288,7 @@ mod tests {
 
     /// Returns the layout's size and `is_settled` after surveys of an expansion from one shard to
     /// three, in which these numbers of shards were ready.
-    fn after(is_key_value: bool, ready: &[usize]) -> (usize, bool) {
+    fn size_and_settled_after(is_key_value: bool, ready: &[usize]) -> (usize, bool) {
         let map = Some(RowMap { version: 1, moves: None, value: Vec::new() });
         let expanding = Survey {
             layout: Layout { shards: [0].into(), map, is_key_value },
@@ -303,10 +310,10 @@ mod tests {
 
     #[test]
     fn the_archive_lists_the_new_shards_of_an_embedder_before_the_catalog_and_for_good() {
-        assert_eq!(after(false, &[2]), (1, false));
-        assert_eq!(after(false, &[2, 3]), (3, true));
-        assert_eq!(after(false, &[3, 2]), (3, true));
-        assert_eq!(after(true, &[3]), (1, false), "rows are about to move");
+        assert_eq!(size_and_settled_after(false, &[2]), (1, false));
+        assert_eq!(size_and_settled_after(false, &[2, 3]), (3, true));
+        assert_eq!(size_and_settled_after(false, &[3, 2]), (3, true));
+        assert_eq!(size_and_settled_after(true, &[3]), (1, false), "rows are about to move");
     }
 
     #[test]

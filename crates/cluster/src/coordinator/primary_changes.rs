@@ -1,9 +1,9 @@
 //! What [`super::failover`] remembers between two decisions about a shard.
 //!
-//! A decision is made again whenever its shard is due. So that it is carried out only once, this
-//! file keeps the last decision, the promotion or switchover that is under way, and the pause after
-//! a failed attempt. A change of primary belongs to the epoch in which it was started, and is
-//! forgotten when that epoch ends.
+//! The coordinator decides about a shard again whenever there is news of its instances, the catalog
+//! changes or time passes. To carry out each decision only once, it keeps the last decision, the
+//! promotion or switchover that is under way, and the pause after a failed attempt. A change of
+//! primary belongs to the epoch in which it was started, and is forgotten when that epoch ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use outrigger_wal::{Epoch, InstanceId, Micros, ShardId};
 use super::served_catalog::{Revision, ServedCatalog};
 use crate::failover::{Decision, Mirrors, PrimaryChange, SwitchoverAnswer};
 
-/// An unanswered switchover expires after this multiple of its time limit.
+/// A switchover that is still not recorded after this multiple of `switchover_timeout` is
+/// forgotten, even if the primary has stepped down.
 const SWITCHOVER_TIMEOUT_FACTOR: u32 = 3;
 
 /// The decisions, and what was started because of them.
@@ -25,12 +26,15 @@ pub(super) struct PrimaryChanges {
     pending: BTreeMap<ShardId, PendingChange>,
     /// The time until which no failover is attempted.
     retry_at: BTreeMap<ShardId, Micros>,
-    /// The versions for which the exclusion of a flapping mirror was proposed.
+    /// The configuration versions in which the exclusion of a mirror was proposed, because it kept
+    /// reconnecting without catching up.
     exclusions: BTreeSet<(ShardId, ConfigVersion)>,
     /// The last evaluated revision of the catalog.
     revision: Option<Revision>,
+    /// Whether any shard has a mirror at that revision.
     mirrors: Mirrors,
-    /// The replicas that may be rebuilding at that revision, so that a decision scans no rows.
+    /// The replicas that may be rebuilding at that revision; cached so that a decision need not
+    /// scan the catalog.
     rebuilding: BTreeSet<InstanceId>,
 }
 
@@ -67,11 +71,11 @@ impl PrimaryChanges {
         }
 
         self.revision = revision;
-        let mirrored = catalog.read(|state| {
+        let has_mirrors = catalog.read(|state| {
             let mut configs = state.shards.values().filter_map(|row| row.register.config());
             configs.any(|config| config.replicas.len() > 1)
         });
-        self.mirrors = if mirrored { Mirrors::Configured } else { Mirrors::Absent };
+        self.mirrors = if has_mirrors { Mirrors::Configured } else { Mirrors::Absent };
 
         self.rebuilding = catalog.read(|state| {
             let rows = state.instances.values().filter(|row| row.may_be_rebuilding);
@@ -106,7 +110,8 @@ impl PrimaryChanges {
         self.unsettled.iter().chain(self.pending.keys()).copied()
     }
 
-    /// Forgets the decisions and pending changes, because the cluster does not run.
+    /// Forgets the decisions and pending changes, when the cluster is stopped or the catalog is
+    /// outdated.
     pub(super) fn clear(&mut self) {
         self.decisions.clear();
         self.unsettled.clear();
@@ -142,7 +147,8 @@ impl PrimaryChanges {
         )
     }
 
-    /// Forgets a change of an earlier epoch, and a switchover that took too long.
+    /// Forgets a pause that is over, a change of an earlier epoch, and a switchover that took too
+    /// long.
     pub(super) fn expire(&mut self, shard: ShardId, catalog: &ServedCatalog, now: Micros) {
         if !self.is_backing_off(shard, now) {
             self.retry_at.remove(&shard);
@@ -161,12 +167,13 @@ impl PrimaryChanges {
         }
     }
 
-    /// Forgets a change that is recorded.
+    /// Forgets the pending change, because the catalog has recorded it.
     pub(super) fn complete(&mut self, shard: ShardId) {
         self.pending.remove(&shard);
     }
 
-    /// Attempts no failover of a shard before this time.
+    /// Attempts no failover of a shard before `until`. A pending promotion has failed, and is
+    /// forgotten so that it can be tried again.
     pub(super) fn back_off(&mut self, shard: ShardId, until: Micros) {
         let change = self.pending.get(&shard).map(|pending| pending.change);
         if matches!(change, Some(PrimaryChange::Promotion { .. })) {
@@ -175,7 +182,7 @@ impl PrimaryChanges {
         self.retry_at.insert(shard, until);
     }
 
-    /// Attempts no failover of any shard before this time.
+    /// Calls `back_off` for every shard that has a decision.
     pub(super) fn back_off_all(&mut self, until: Micros) {
         let shards: Vec<_> = self.decisions.keys().copied().collect();
         for shard in shards {
@@ -187,7 +194,7 @@ impl PrimaryChanges {
         self.retry_at.get(&shard).is_some_and(|until| now < *until)
     }
 
-    /// Returns true the first time that an exclusion is proposed for this version.
+    /// Records that an exclusion is proposed for this version. Returns false if one already was.
     pub(super) fn propose_exclusion(&mut self, shard: ShardId, version: ConfigVersion) -> bool {
         self.exclusions.insert((shard, version))
     }

@@ -6,9 +6,10 @@
 //! less than `short_outage`, as [`super::outage_clock`] measures it. A wrong verdict loses nothing,
 //! because a readmitted replica counts only after it has caught up (S4).
 //!
-//! The catalog records none of this, although the same outage may replace the coordinator. Instead,
-//! each heartbeat says when its process last took part in replication. A process that was started
-//! after the exclusion never has.
+//! The verdicts are kept only in memory, and the same outage may replace the coordinator. So a new
+//! coordinator judges from heartbeats, each of which reports when its process last took part in
+//! replication. A process that was started after the exclusion never took part, which shows that
+//! the earlier process has exited.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::catalog::tables::{Dbid, Instance};
 use crate::catalog::{CatalogState, Change};
 use crate::failover::detect::{FailureReason, Health, Observation};
 
-/// The pause after a rejoin that has failed before the replica was in sync.
+/// The pause before the next rejoin, if a replica was excluded again before it had caught up.
 const REJOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
 /// A replica counts as absent until the coordinator has readmitted it. A coordinator that was hit
 /// by the same outage needs a few seconds to serve again, which must not count against the replica.
@@ -43,7 +44,7 @@ enum Verdict {
     MayRejoin { due_at: Micros, failed_rejoins: u32 },
     /// It was readmitted, and is not in sync yet.
     Rejoining { failed_rejoins: u32 },
-    /// It has failed while it rejoined, and is to be excluded again.
+    /// It failed while it was rejoining. Its exclusion is proposed at `due_at`.
     FailedWhileRejoining { due_at: Micros },
     /// It waits for an administrator or for `auto_rejoin`.
     Failed,
@@ -57,8 +58,8 @@ impl ShortOutages {
         self.verdicts.insert(instance, Verdict::Recovering);
     }
 
-    /// Returns whether a replica was readmitted only because its outage was short. Nobody has
-    /// consented to its rebuild then.
+    /// Returns whether a replica was readmitted only because its outage was short. Such a replica
+    /// must not be rebuilt, because no administrator has agreed to that.
     pub(super) fn is_rejoining(&self, instance: InstanceId) -> bool {
         matches!(
             self.verdicts.get(&instance),
@@ -84,6 +85,7 @@ impl Coordinator {
             let before = earlier.get(&instance).copied();
             let clock = &self.detection.clock;
             let evidence = Evidence { instance, observation, clock, limit, now: self.now };
+            // The only replica of a shard has nothing to rejoin, so it gets no entry about that.
             let keeps_stalling = evidence.keeps_stalling() && config.replicas.len() > 1;
             let Some(mut verdict) = evidence.judge(config, before) else { continue };
 
@@ -125,12 +127,14 @@ impl Coordinator {
         Some(set_replicas(row.shard, config, replicas))
     }
 
-    /// Returns whether a replica still has its place, and has reported a log without commits that
-    /// its primary would truncate (S10).
+    /// Returns whether a replica has not been replaced, and has reported a log that it can keep. A
+    /// log from before an accepted loss may have commits that its primary would truncate (S10).
     fn can_rejoin(&self, state: &CatalogState, row: &Instance, config: &ShardConfig) -> bool {
         let Some(log) = self.reports.rank(row.shard, row.instance) else { return false };
 
-        config.accepted_loss.is_none_or(|loss| loss.epoch <= log.epoch)
+        let predates_accepted_loss =
+            config.accepted_loss.is_some_and(|loss| log.epoch < loss.epoch);
+        !predates_accepted_loss
             && !self.may_have_lost_commits(state, row)
             && !config.is_replaced(row.instance)
     }
@@ -158,7 +162,8 @@ impl Evidence<'_> {
         }
     }
 
-    /// A member's failure is remembered, because its exclusion may be recorded much later.
+    /// Judges a replica of the in-sync set. Its failure is remembered, because its exclusion may be
+    /// recorded much later.
     fn judge_member(&self, before: Option<Verdict>) -> Option<Verdict> {
         let is_still_failed = before == Some(Verdict::Failed) && !self.observation.health.is_up();
         (is_still_failed || self.has_failed()).then_some(Verdict::Failed)
@@ -193,8 +198,8 @@ impl Evidence<'_> {
             return None;
         }
 
-        // A process that seems new gets no verdict, because its last heartbeat may be older than
-        // its first stream.
+        // A process that reports no replication gets no verdict yet, because it may have begun to
+        // replicate after its last heartbeat.
         let absence = self.absence()?;
         if absence <= self.limit.saturating_add(COORDINATOR_ALLOWANCE) {
             Some(Verdict::MayRejoin { due_at: self.now, failed_rejoins: 0 })
@@ -224,9 +229,13 @@ impl Evidence<'_> {
     fn has_failed(&self) -> bool {
         use FailureReason::{Disk, Refused, Silent, Stuck};
 
+        if self.keeps_stalling() {
+            return true;
+        }
+
         match self.observation.health {
-            _ if self.keeps_stalling() => true,
-            // A firewall refuses connections too. If the process has exited, the next one shows it.
+            // A refused connection does not prove an exit, because a firewall refuses too. If the
+            // process did exit, `is_new_process` detects its successor.
             Health::Dead { reason: Silent | Refused | Stuck | Disk, .. } => {
                 self.clock.outage(self.instance, self.now) > self.limit
             }

@@ -1,4 +1,7 @@
-//! What a forced recovery and its driver exchange: one action, then its result, and so on.
+//! The actions and inputs of a forced recovery.
+//!
+//! The recovery does no I/O itself. It returns one action at a time to its *driver*, which is the
+//! command or the simulator. The driver carries the action out, and passes the result back in.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +19,16 @@ use crate::catalog::tables::{Dbid, Host};
 #[derive(Clone, PartialEq, Debug)]
 pub enum ForcedRecoveryAction {
     /// Send a request to the agents of all these hosts in parallel, and return
-    /// [`ForcedRecoveryInput::Answers`]. A host whose name is one of its addresses stands for
-    /// whichever agent answers there.
+    /// [`ForcedRecoveryInput::Answers`]. If only the address of an agent is known, that address
+    /// also serves as the host's name, and the agent there may have any name.
     AskAgents { hosts: Vec<Host>, request: AgentRequest },
     /// Read the manifests of the archive within a time limit, and return
     /// [`ForcedRecoveryInput::Archive`].
     ReadArchive(Location),
     /// Show the plan, and return [`ForcedRecoveryInput::Confirmed`] if the administrator agrees.
     Confirm(Box<ForcedRecoveryPlan>),
-    /// Send a request to the new coordinator as soon as it serves. This is the last action.
+    /// Send `request`, which restores the catalog, to the new coordinator as soon as it serves.
+    /// This is the last action, so no input follows.
     Restore { request: Request, outcome: Box<ForcedRecoveryOutcome> },
 }
 
@@ -33,13 +37,13 @@ pub enum ForcedRecoveryAction {
 pub enum ForcedRecoveryInput {
     /// The answer of each agent, in the order of the hosts.
     Answers(Vec<Result<AgentResponse, Unavailable>>),
-    /// The contents that the archive can restore.
+    /// The shards that the archive can restore.
     Archive(Result<BTreeMap<ShardId, ArchivedContent>, Unavailable>),
     /// The administrator agrees to the plan.
     Confirmed,
 }
 
-/// The state with which a generation begins.
+/// The result of a forced recovery: the state with which the new generation begins.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ForcedRecoveryOutcome {
     /// The first catalog of the generation.

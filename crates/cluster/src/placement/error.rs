@@ -1,14 +1,17 @@
-//! Errors of the planner, each with the next step for the administrator.
+//! Why instances cannot be placed on hosts.
+//!
+//! Administrators read these messages, so they call a shard a *content*, as the commands do, and
+//! name the next step if there is one.
 
 use outrigger_wal::ShardId;
 
 use super::layout::Dbid;
 
-/// Reason why a layout is invalid or does not exist.
+/// Why a layout is invalid, or why none satisfies the request.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementError {
-    #[error("no host carries segments: add one")]
+    #[error("there is no host for primaries and mirrors: add one that has `segments = true`")]
     NoHosts,
     #[error("a host needs at least one primary: raise segments_per_host")]
     NoPrimaries,
@@ -19,7 +22,7 @@ pub enum PlacementError {
         found: usize,
         most: usize,
     },
-    /// The name cannot be part of a path or a table.
+    /// The name would not be safe in a directory name or in a printed table.
     #[error("host name {name:?}: use letters, digits, '.', '_' and '-', and do not start with '.'")]
     InvalidHostName { name: String },
     #[error("host {name} is listed twice: give each host its own name")]
@@ -42,21 +45,21 @@ pub enum PlacementError {
          the name"
     )]
     UnknownHost {
-        /// The instance.
+        /// A description of the instance.
         what: String,
         name: String,
     },
     #[error("{what}: host {host} does not have the address {address}: use one of its own")]
     AddressNotOnHost {
-        /// The instance.
+        /// A description of the instance.
         what: String,
         host: String,
         address: String,
     },
     /// Mirrors need a second host.
     #[error(
-        "{mirroring} mirroring needs at least two hosts that carry segments, not {hosts}: add a \
-         host, or choose no mirroring"
+        "{mirroring} mirroring needs at least two hosts for primaries and mirrors, not {hosts}: \
+         add a host, or choose no mirroring"
     )]
     TooFewHosts {
         mirroring: String,
@@ -76,8 +79,8 @@ pub enum PlacementError {
     },
     /// The expansion has too few hosts for its mirrors.
     #[error(
-        "an expansion with {mirroring} mirroring needs at least two new hosts, not {hosts}: \
-         existing mirrors do not move; add more hosts at once"
+        "an expansion with {mirroring} mirroring needs at least two new hosts, not {hosts}, \
+         because existing mirrors do not move: add more hosts at once"
     )]
     TooFewNewHosts {
         mirroring: String,
@@ -98,7 +101,8 @@ pub enum PlacementError {
     },
     /// The block has no second host for mirrors.
     #[error(
-        "a block of {hosts} hosts has no other host for mirrors: block_hosts must be at least 2"
+        "block_hosts is {hosts}, but must be at least 2, because a mirror goes to another host in \
+         its primary's block"
     )]
     BlockSize {
         /// Number of hosts in a block.
@@ -120,7 +124,7 @@ pub enum PlacementError {
     NoRack { host: String },
     #[error(
         "rack {rack} has {hosts} of {of} hosts, which is more than half, so the other racks have \
-         no room for its mirrors; move hosts, or choose another kind of mirroring"
+         no room for the mirrors of its primaries; move hosts, or choose another kind of mirroring"
     )]
     RackTooLarge {
         rack: String,
@@ -131,7 +135,7 @@ pub enum PlacementError {
     },
     #[error(
         "storage system {storage} serves {hosts} of {of} hosts, which is more than half, so the \
-         other hosts have no room for their mirrors; move hosts to other storage"
+         other hosts have no room for the mirrors of its primaries; move hosts to other storage"
     )]
     StorageTooLarge {
         storage: String,
@@ -142,8 +146,8 @@ pub enum PlacementError {
     },
     /// Spread mirroring needs more hosts with other storage.
     #[error(
-        "host {host}: {others} hosts use other storage than {storage}, but spread mirroring \
-         needs {needed}, one for each primary; add hosts, or choose group mirroring"
+        "host {host}: spread mirroring needs {needed} hosts that do not use storage system \
+         {storage}, one for each primary, but found {others}; add hosts, or choose group mirroring"
     )]
     StorageLeavesTooFew {
         host: String,
@@ -155,9 +159,9 @@ pub enum PlacementError {
     },
     /// Each rule can be satisfied, but not all of them together.
     #[error(
-        "host {host}: its mirrors cannot be placed, because racks and storage systems together \
-         allow no layout with equally many mirrors on each host; distribute racks differently \
-         over storage systems, or add hosts"
+        "host {host}: its mirrors cannot be placed, because no layout keeps them off their \
+         primaries' racks and storage systems and also gives each host the same number of mirrors; \
+         assign the hosts to racks or storage systems differently, or add hosts"
     )]
     NoPartner { host: String },
     /// Both replicas are on the same host.
@@ -172,8 +176,8 @@ pub enum PlacementError {
     },
     /// Both replicas use the same storage system.
     #[error(
-        "content {shard}: {one} and {other} share storage system {storage}: put the mirror on \
-         a host with other storage"
+        "content {shard}: hosts {one} and {other} share storage system {storage}: put the mirror \
+         on a host with other storage"
     )]
     SameStorage {
         /// The shard; -1 is the coordinator with its standby.
@@ -186,8 +190,8 @@ pub enum PlacementError {
     },
     /// Both replicas are in the same rack.
     #[error(
-        "content {shard}: {one} and {other} are both in rack {rack}, which rack mirroring \
-         forbids: put the mirror into another rack"
+        "content {shard}: hosts {one} and {other} are both in rack {rack}, which rack mirroring \
+         forbids: put the mirror in another rack"
     )]
     SameRack {
         shard: ShardId,
@@ -202,7 +206,7 @@ pub enum PlacementError {
         "{what} on host {host}: port {port} is not between {least} and 65535: change the base port"
     )]
     PortRange {
-        /// The instance.
+        /// A description of the instance.
         what: String,
         host: String,
         port: usize,
@@ -218,13 +222,13 @@ pub enum PlacementError {
         one: String,
         other: String,
     },
-    /// The number of parent directories is wrong.
+    /// `data_dirs` or `mirror_data_dirs` has the wrong length.
     #[error(
         "{found} directories are given for {what}: give one for all, or one for each of the \
          {primaries} {what} on a host"
     )]
     DirectoryCount {
-        /// Whether they are for primaries or mirrors.
+        /// Either "primaries" or "mirrors".
         what: &'static str,
         /// Number of directories given.
         found: usize,
@@ -234,7 +238,7 @@ pub enum PlacementError {
     /// The data directory is invalid.
     #[error("{what}: invalid data directory {path:?}: {cause}")]
     DirectoryPath {
-        /// The instance.
+        /// A description of the instance.
         what: String,
         path: String,
         /// The rule that it violates.
@@ -258,8 +262,8 @@ pub enum PlacementError {
     DuplicateDbid { dbid: Dbid },
     /// The shard has two primaries or two mirrors.
     #[error(
-        "content {shard} has two instances in the same role, dbid {one} and {other}: resolve \
-         that first"
+        "content {shard} has two instances in the same role, dbid {one} and dbid {other}: see \
+         `outrigger state`"
     )]
     DuplicateRole { shard: ShardId, one: Dbid, other: Dbid },
     #[error("content {shard} has a mirror but no primary: recover it first")]
@@ -278,7 +282,7 @@ pub enum PlacementError {
     /// The hosts have different numbers of primaries.
     #[error(
         "host {host} has {found} acting primaries, but the layout needs {expected} on each host: \
-         first return every instance to its preferred role"
+         restore the preferred roles first (`outrigger recover -r`)"
     )]
     UnevenPrimaries {
         host: String,
@@ -301,10 +305,10 @@ pub enum PlacementError {
     ClusterHasMirrors,
     #[error("there is no instance with dbid {dbid}: see `outrigger state`")]
     NoInstance { dbid: Dbid },
-    /// The coordinator and the standby cannot move like this.
+    /// A move of mirrors names the coordinator or the standby.
     #[error(
-        "dbid {dbid} is the coordinator or the standby, and only mirrors can move: use `outrigger \
-         standby init`"
+        "dbid {dbid} is the coordinator or the standby, and only mirrors can move: to move the \
+         standby, run `outrigger standby remove` and then `outrigger standby init`"
     )]
     CatalogInstance { dbid: Dbid },
     /// The instance is an acting primary.

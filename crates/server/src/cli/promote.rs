@@ -1,12 +1,12 @@
 //! `outrigger promote`: replaces the failed primary of a shard by hand.
 //!
-//! The coordinator normally does that by itself. It also decides here which mirror may take over;
-//! the command only tells it how much loss the administrator accepts. Without `--accept-data-loss`
-//! only a mirror with every commit is promoted, so there is nothing to confirm.
+//! The coordinator normally does that by itself. Even with this command, the coordinator chooses
+//! the mirror; the command only passes on how much loss the administrator accepts. Without
+//! `--accept-data-loss`, only a mirror with every commit is promoted, so nothing needs confirming.
 
 use clap::Args;
 use outrigger_cluster::internals::admin::{Answer, InstanceState, LossPolicy, Request};
-use outrigger_wal::{InstanceId, ShardId};
+use outrigger_wal::{InstanceId, Lsn, ShardId};
 use serde_json::json;
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
@@ -58,7 +58,7 @@ impl Promote {
             }))?;
         } else {
             let primary = self.label_of(primary).await;
-            print_line(format_args!("content {shard}: {primary} is the primary, epoch {epoch}"))?;
+            print_line(format_args!("content {shard}: {primary} is the primary in epoch {epoch}"))?;
         }
         Ok(Verdict::Good)
     }
@@ -74,7 +74,7 @@ impl Promote {
     /// Shows where the log of each replica ends, and asks whether to give up the difference.
     async fn confirm_loss(&self, shard: ShardId) -> Result<(), Error> {
         let mut plan = Page::default();
-        plan.line(format!("content {shard}: a replica that may lack commits becomes the primary"));
+        plan.line(format!("content {shard}: a replica that may lack commits will be promoted"));
 
         let state = self.client.state().await?;
         let pair = data_pairs(&state).into_iter().find(|pair| pair.shard == shard);
@@ -82,10 +82,15 @@ impl Promote {
             let role = if replica.is_primary() { "primary" } else { "mirror" };
             let name = replica.name();
             let end = replica.durable();
-            plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
+            // The coordinator reports zero for a replica whose position it does not know.
+            if end == Lsn::ZERO {
+                plan.line(format!("{name}, {role}: it is not known where its log ends"));
+            } else {
+                plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
+            }
         }
 
-        plan.line("every commit after the end of the new primary's log is lost");
+        plan.line("every commit after the end of the new primary's log will be lost");
         self.confirm.plan(&plan, &self.client, "Accept the loss of these commits?").await
     }
 
