@@ -62,7 +62,7 @@ fn every_acknowledged_row_is_in_both_logs() {
     std::fs::write(&file, format!("id,name\nx,1\ny,2\n{repeated}x,3\n")).unwrap();
     let output = kv("load rows.csv --key id --ack-log acks").ok();
     assert!(output.starts_with("999 of 999 rows committed"), "{output}");
-    assert!(output.contains("997 with a key"), "{output}");
+    assert!(output.contains("997 with a duplicate key"), "{output}");
     assert_eq!(kv("get x").ok(), "{\"id\":\"x\",\"name\":\"3\"}\n", "the last one wins");
     let error = kv("load rows.csv --key nope").error(2);
     assert!(error.contains("no column \"nope\"") && error.contains("id, name"), "{error}");

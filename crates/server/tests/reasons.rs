@@ -61,7 +61,7 @@ fn a_failover_is_explained_by_the_logs_the_history_and_the_state() {
     });
 
     // The cause is still known when the agent has started the process again.
-    let out = finding(&cluster, "what", "runs, but is left out");
+    let out = finding(&cluster, "what", "runs, but takes no part in replication");
     assert_says(&out["where"], "dbid 3 (sdw2:6000)");
     assert_says(&out["since"], " ago)");
     assert_says(&out["why"], "signal 9");

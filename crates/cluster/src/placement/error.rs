@@ -166,8 +166,8 @@ pub enum PlacementError {
     NoPartner { host: String },
     /// Both replicas are on the same host.
     #[error(
-        "content {shard}: primary and mirror are both on host {host}: put the mirror on \
-         another host"
+        "content {shard}: its primary and its mirror would both be on host {host}: choose another \
+         host for one of them"
     )]
     SameHost {
         /// The shard; -1 is the coordinator with its standby.

@@ -124,7 +124,7 @@ impl ActivateStandby {
             return Err(Error::Partial(text));
         };
         let next = if state.run_state.is_running() { "" } else { "; next: `outrigger start`" };
-        client.print_done(&format!("{address} serves now: {text}{next}"))?;
+        client.print_done(&format!("{address} is now the coordinator: {text}{next}"))?;
         Ok(Verdict::Good)
     }
 

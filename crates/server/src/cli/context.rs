@@ -47,7 +47,7 @@ pub struct ClusterOptions {
     /// Directory with your certificate [default: that of the context, or no encryption]
     #[arg(long, value_name = "DIR", env = "OUTRIGGER_TLS", hide_env_values = true, global = true)]
     pub(super) tls: Option<PathBuf>,
-    /// Use these addresses for coordinator and standby, as `OUTRIGGER_COORDINATOR` does
+    /// Addresses of the coordinator and the standby; `OUTRIGGER_COORDINATOR` also sets them
     #[arg(long, value_name = "HOST:PORT,...", global = true)]
     coordinator: Option<String>,
     /// Use these agents when no coordinator answers

@@ -15,10 +15,10 @@ use super::time::utc;
 const AT_RISK: &[Label] = &[
     ("Content", "content"),
     ("Surviving replica", "survivor"),
-    ("Out since", "out_of_sync_since"),
+    ("Out of sync since", "out_of_sync_since"),
     ("Archive", "archive"),
-    ("Up to", "archive_point"),
-    ("Because", "reasons"),
+    ("Archived up to", "archive_point"),
+    ("Missing replicas", "reasons"),
 ];
 
 /// Loads the rows of `archived.json` whose keys the cluster lacks, unless the scan fails.
@@ -35,7 +35,7 @@ pub(super) fn plan_page(plan: &ForcedRecoveryPlan) -> Page {
         plan.survivors.len(),
         plan.generation
     ));
-    page.line("the replica with the best log becomes the primary of each content (shard)");
+    page.line("in each content (shard), the most up-to-date replica becomes the primary");
     add_risks(&mut page, plan, "Contents that may lose commits");
     add_refill(&mut page, plan);
 
@@ -54,7 +54,7 @@ pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str)
 
     let rows = plan.at_risk.iter().map(|(shard, risk)| risk_row(*shard, risk));
     page.rule().rows("at_risk", title, AT_RISK, rows.collect());
-    page.line("all other contents still have all their replicas, and lose nothing");
+    page.line("any content that is not listed has all its replicas, and loses nothing");
     if plan.at_risk.values().any(|risk| risk.survivor == Survivor::InSync) {
         page.line(
             "a replica that was in sync has every commit, unless the lost hosts later committed \
@@ -65,7 +65,7 @@ pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str)
     if plan.has_stale_content() {
         page.remark(
             "warnings",
-            "warning: the commits that a replica out of sync has missed are LOST",
+            "warning: the commits that an out-of-sync replica has missed are LOST",
         );
     }
     if let Some(reason) = &plan.archive_failure {
@@ -107,10 +107,10 @@ pub(super) fn add_refill(page: &mut Page, plan: &ForcedRecoveryPlan) {
         page.remark("warnings", text);
     }
     page.line("the old replicas can never serve again, and no archive is loaded automatically");
-    page.line("keep writers away until the rows are back, because a load overwrites newer rows");
+    page.line("stop all writers until the rows are reloaded, because that overwrites newer rows");
 
     let Some(location) = &plan.archive.location else {
-        page.line("the cluster has no archive to refill them from");
+        page.line("the cluster has no archive from which to reload the rows");
         return;
     };
 

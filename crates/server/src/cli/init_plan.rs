@@ -74,7 +74,10 @@ pub(super) fn page(name: &str, layout: &Layout, impact: &FailureImpact) -> Page 
     let losses =
         impact.host_losses.iter().map(|loss| loss_row(&loss.host, &takeover_summary(loss)));
     page.rows("losses", UNTITLED, LOSSES, losses.collect());
-    page.line(format!("most acting primaries on a host: {}\n", impact.most_acting_primaries));
+    page.line(format!(
+        "most acting primaries on one host after such a loss: {}\n",
+        impact.most_acting_primaries
+    ));
 
     let fatal = fatal_rows(impact);
     if fatal.is_empty() {

@@ -124,14 +124,14 @@ enum Verb {
     Mirrors(Mirrors),
     /// Remove a host that has no instances any more, with its vote
     RemoveHost(remove_host::RemoveHost),
-    /// Show which agents vote, and give or take votes
+    /// Show which agents vote, and add or remove votes
     Votes(votes::Votes),
-    /// Replace a failed primary by hand; for one that works, use `switchover`
+    /// Replace a failed primary by hand; use `switchover` if the primary still works
     Promote(promote::Promote),
     /// Short for `backup restore`
     #[command(hide = true)]
     Restore(init::Restore),
-    /// Delete the data of a stopped cluster, so that its hosts can take a new one
+    /// Delete the data of a stopped cluster, so that its hosts can be used for a new one
     Wipe(wipe::Wipe),
     /// Show a table of the catalog, with WarehousePG's columns
     Catalog(catalog::Catalog),
@@ -192,12 +192,12 @@ enum Standby {
     Init(standby::InitStandby),
     /// Remove the standby coordinator and its data
     Remove(standby::RemoveStandby),
-    /// Promote the standby to coordinator, or go on without hosts that are lost
+    /// Promote the standby to coordinator, or force a recovery without lost hosts
     ///
-    /// The standby takes over without loss if it is in sync and a majority of the votes answers.
-    /// In every other case, name the hosts that are off for good with --lost. The other hosts then
-    /// restart as a new generation of the cluster, in which the logs choose the primaries. With no
-    /// host after it, --lost replaces a catalog that is lost, corrupt or out of date.
+    /// The standby takes over without loss if it is in sync and a majority of the voters answer.
+    /// Otherwise, list the hosts that are off for good after --lost. The other hosts then restart
+    /// as a new generation of the cluster, and the most up-to-date replicas become the primaries.
+    /// Without a list of hosts, --lost replaces a catalog that is lost, corrupt or out of date.
     Activate(activation::ActivateStandby),
 }
 

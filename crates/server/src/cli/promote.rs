@@ -22,7 +22,7 @@ pub(super) struct Promote {
     shard: i32,
     /// Promote a mirror that may lack commits; the largest possible loss is shown and recorded
     ///
-    /// Commits that the old primary still makes, if it is alive, are lost too. This is refused
+    /// If the old primary is still running, its further commits are lost too. The option is refused
     /// while an in-sync mirror is up.
     #[arg(long)]
     accept_data_loss: bool,

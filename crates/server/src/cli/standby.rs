@@ -155,8 +155,8 @@ impl RemoveStandby {
 
         let mut plan = Page::default();
         plan.line(format!(
-            "plan: stop the standby on host {} and remove its files in {}; without a standby \
-             nothing fails over while the coordinator's host is down",
+            "plan: stop the standby on host {} and remove its files in {}; without a standby, \
+             no content can fail over while the coordinator's host is down",
             standby.host(),
             standby.data_dir()
         ));

@@ -179,7 +179,7 @@ impl<'a> ClusterCreation<'a> {
         creation.check_data_dirs().await?;
         creation.claim_agents().await?;
         creation.report(&format!(
-            "claimed {} agents for cluster {cluster}, with {} votes",
+            "claimed {} agents for cluster {cluster}; {} of them vote",
             config.hosts.len(),
             creation.voters().len()
         ))?;

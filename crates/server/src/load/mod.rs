@@ -140,8 +140,7 @@ fn print_summary(
     });
 
     let text = format!(
-        "{} of {} rows committed in {seconds:.1} s, {} with a key that an earlier row has, {} in \
-         doubt",
+        "{} of {} rows committed in {seconds:.1} s, {} with a duplicate key, {} in doubt",
         result.acked, input.rows, input.duplicates, result.in_doubt
     );
     output::print_answer(json, &summary, &text)

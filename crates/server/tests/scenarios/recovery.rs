@@ -23,7 +23,7 @@ fn a_failed_instance_stays_out_until_it_is_recovered_online_with_what_it_missed(
     let new_primary = cluster.pid(4);
 
     // The agent restarts the process, but that does not bring the instance back.
-    cluster.wait_for_state("-e", "runs, but is left out");
+    cluster.wait_for_state("-e", "runs, but takes no part in replication");
     cluster.write(50);
     assert_eq!(cluster.in_sync(0), 1);
 

@@ -146,7 +146,7 @@ impl Exit {
                 (Some(0), _) => (Completed, "it exited without an error".to_owned()),
                 (Some(INTERRUPTED_CODE), _) => (Interrupted, "it was interrupted".to_owned()),
                 (Some(code), _) => (Failed, format!("it exited with code {code}")),
-                (None, Some(signal)) => (Interrupted, format!("signal {signal} ended it")),
+                (None, Some(signal)) => (Interrupted, format!("it was killed by signal {signal}")),
                 (None, None) => (Failed, status.to_string()),
             },
             Err(error) => (Failed, format!("its exit status is not known: {error}")),

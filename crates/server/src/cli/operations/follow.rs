@@ -25,7 +25,7 @@ const REPLICAS: &[Label] = &[
     ("Dbid", "dbid"),
     ("Content", "content"),
     ("Type", "type"),
-    ("Moved bytes", "moved_bytes"),
+    ("Bytes sent", "moved_bytes"),
 ];
 
 /// How to follow an operation.

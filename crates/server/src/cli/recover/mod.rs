@@ -54,7 +54,7 @@ pub(super) struct Recover {
     /// Rebuild a failed instance from its primary, even if it could catch up from its own data
     #[arg(short = 'F', long = "full")]
     full: bool,
-    /// Restore the preferred role of every instance, one pair after the other
+    /// Restore the preferred role of every instance, one content at a time
     #[arg(short = 'r', long = "rebalance")]
     #[arg(conflicts_with_all = ["full", "onto", "input", "output", "shard"])]
     rebalance: bool,
@@ -131,7 +131,10 @@ impl Recover {
         output_file::create(path, |first| text.lines().next() == Some(first))?
             .write_all(text.as_bytes())
             .map_err(|cause| Error::file("cannot be written", path, cause))?;
-        self.client.print_done(&format!("{}: written; nothing was changed", path.display()))?;
+        self.client.print_done(&format!(
+            "wrote the plan to {}; the cluster was not changed",
+            path.display()
+        ))?;
         Ok(Verdict::Good)
     }
 

@@ -48,7 +48,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, Args)]
 #[group(multiple = false)]
 struct ViewFlags {
-    /// Counts, and the acting primary of each content, or shard (the default)
+    /// Summary, with the acting primary of each content (shard); this is the default
     #[arg(short = 'b')]
     brief: bool,
     /// Details of each segment; exit code 1 if there is a problem

@@ -125,9 +125,9 @@ fn slot_time_left(mirror: &ReplicaEntry<'_>) -> Cell {
 
 fn down_row(replica: &ReplicaEntry<'_>) -> Row {
     let status = if replica.is_excluded() {
-        format!("Down in configuration until it is recovered: {}", replica.symptom())
+        format!("Down in configuration until it is recovered ({})", replica.symptom())
     } else if !replica.is_marked_up() {
-        format!("Down in configuration: {}", replica.symptom())
+        format!("Down in configuration ({})", replica.symptom())
     } else {
         replica.symptom()
     };

@@ -395,7 +395,7 @@ impl ReplicaEntry<'_> {
         }
 
         let symptom = match self.process() {
-            _ if self.is_alive() && self.is_excluded() => "it runs, but is left out",
+            _ if self.is_alive() && self.is_excluded() => "it runs, but is excluded",
             _ if self.is_alive() => "it runs, but is not in sync",
             Some(ProcessState::Running { .. }) => "it runs, but is not connected",
             Some(_) => self.health_text(),

@@ -106,8 +106,8 @@ impl Evidence<'_> {
         let taken_over =
             affected.into_iter().filter(|pair| pair.is_served_by_mirror() && pair.is_available());
         if let Some(contents) = contents(taken_over) {
-            let back = "once the replicas are in sync again, `outrigger recover -r` switches back";
-            effects.push(format!("mirrors have taken over {contents}; {back}"));
+            let back = "`outrigger recover -r` switches back once the replicas are in sync again";
+            effects.push(format!("the mirror has taken over in {contents}; {back}"));
         }
 
         if absent.iter().any(|replica| replica.shard == CATALOG) {

@@ -95,7 +95,7 @@ impl Evidence<'_> {
             return ("has no connection to the coordinator", next);
         }
 
-        ("runs, but is left out", self.recovery_advice(replica))
+        ("runs, but takes no part in replication", self.recovery_advice(replica))
     }
 
     fn recovery_advice(&self, replica: &ReplicaEntry<'_>) -> String {
