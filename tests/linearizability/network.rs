@@ -8,6 +8,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::{fs, thread};
 
 use rustix::process::Pid;
+use socket2::{Domain, Socket, Type};
 
 use crate::support::{Group, NODES};
 
@@ -94,17 +95,53 @@ impl Network {
 /// Asks the kernel which process has opened a connection, because on loopback all of them call
 /// from the same address.
 fn owner(ends: [SocketAddr; 2], pids: [Pid; NODES]) -> Option<usize> {
-    let ends = ends.map(|end| {
-        let SocketAddr::V4(end) = end else { panic!("{end} is not IPv4") };
-        format!("{:08X}:{:04X}", u32::from_ne_bytes(end.ip().octets()), end.port())
-    });
-    let ends = ends.join(" ");
-    let sockets = fs::read_to_string("/proc/net/tcp").unwrap();
-    let inode = sockets.lines().find(|line| line.contains(&ends))?.split_whitespace().nth(9)?;
-    let socket = format!("socket:[{inode}]");
+    let socket = format!("socket:[{}]", socket_inode(ends)?);
     pids.iter().position(|pid| {
         let files = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()));
         let mut files = files.into_iter().flatten().flatten();
         files.any(|file| fs::read_link(file.path()).is_ok_and(|link| *link.as_os_str() == *socket))
     })
+}
+
+/// Looks up one TCP socket by its local and remote address, as sock_diag(7) describes.
+///
+/// `/proc/net/tcp` has the same answer, but lists every socket of the machine. On a busy machine,
+/// reading it delays a connection until its node gives up and opens another, which adds to the
+/// delay, so that the group never recovers.
+fn socket_inode(ends: [SocketAddr; 2]) -> Option<u32> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const REQUEST_BYTES: u32 = 72;
+    const INODE_OFFSET: usize = 84;
+
+    // The `nlmsghdr`, whose sequence number and port are not needed.
+    let mut request = REQUEST_BYTES.to_ne_bytes().to_vec();
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(u16::try_from(libc::NLM_F_REQUEST).unwrap().to_ne_bytes());
+    request.extend([0; 8]);
+
+    // The `inet_diag_req_v2`, for a socket in any state, on any interface and with any cookie.
+    request
+        .extend([libc::AF_INET, libc::IPPROTO_TCP, 0, 0].map(|byte| u8::try_from(byte).unwrap()));
+    request.extend(u32::MAX.to_ne_bytes());
+    request.extend(ends.iter().flat_map(|end| end.port().to_be_bytes()));
+    for end in ends {
+        let SocketAddr::V4(end) = end else { panic!("{end} is not IPv4") };
+        request.extend(end.ip().octets());
+        request.extend([0; 12]);
+    }
+    request.extend([0; 4]);
+    request.extend([u8::MAX; 8]);
+
+    let protocol = Some(libc::NETLINK_SOCK_DIAG.into());
+    let mut kernel = Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM, protocol).unwrap();
+    kernel.write_all(&request).unwrap();
+    let mut answer = [0; 1024];
+    let length = kernel.read(&mut answer).unwrap();
+
+    // The kernel answers with an error message if the socket no longer exists.
+    let answer = &answer[..length];
+    if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return None;
+    }
+    answer[INODE_OFFSET..].first_chunk().copied().map(u32::from_ne_bytes)
 }
