@@ -95,6 +95,15 @@ fn recover_restarts_processes_that_hang() {
     cluster.ask_until_ok("recover -r -a");
     cluster.wait_in_sync();
     cluster.assert_all_rows();
+
+    // The plan is also shown if it restarts nothing but the standby.
+    suspend(&cluster, 8);
+    let restart = "dbid 8 runs, but counts as dead";
+    eventually("the standby counts as dead", || {
+        cluster.ask("recover --dry-run").out.contains(restart)
+    });
+    let output = cluster.ask("recover -a").ok();
+    assert!(output.contains(restart), "{output}");
 }
 
 #[test]

@@ -142,8 +142,8 @@ impl Recover {
     async fn carry_out(&self, plan: Plan, state: &ClusterState) -> Result<Verdict, Error> {
         let client = &self.client;
 
-        // A plan that only follows recoveries which are under way, or starts the standby, is not
-        // confirmed.
+        // A plan that only follows recoveries which are under way, or starts a standby that does
+        // not run, interrupts nothing and needs no confirmation.
         if plan.changes_something() || self.confirm.dry_run.is_set {
             check_data_dirs(client, state, &plan.hosts, &plan.rows).await?;
             self.confirm.plan(&plan.page(state), client, "Recover these segments?").await?;

@@ -220,10 +220,12 @@ impl Plan {
         self.recoveries.is_empty() && self.abandoned.is_empty() && self.standby.is_none()
     }
 
-    /// Returns whether the plan does more than follow what has already begun. A start or restart of
-    /// the standby does not count.
+    /// Returns whether the plan does more than follow what has already begun, or start a standby
+    /// that does not run.
     pub(super) fn changes_something(&self) -> bool {
-        !self.abandoned.is_empty() || self.recoveries.iter().any(|recovery| !recovery.in_progress)
+        !self.abandoned.is_empty()
+            || self.recoveries.iter().any(|recovery| !recovery.in_progress)
+            || self.restarts().next().is_some()
     }
 
     /// Returns the replicas whose processes must exit before they can be recovered in place.
