@@ -83,6 +83,8 @@ struct Failure {
 
 impl Failure {
     /// Returns whether it is still worth waiting for the primary, or for its orderly switchover.
+    /// The wait follows the probe timeout, which administrators tune to their network. It is twice
+    /// as long, so that a request and its answer may each be as late as a healthy heartbeat.
     fn is_recent(self, now: Micros, options: &DetectOptions) -> bool {
         now.since(self.since) < options.timeout().saturating_mul(2)
     }
@@ -129,7 +131,8 @@ fn unable_to_serve_for(
     }
 
     // It answers datagrams, but has no TCP connections. So it can neither commit nor remove its
-    // mirror from the in-sync set.
+    // mirror from the in-sync set. It gets more time than a silent primary, because it may still
+    // reconnect.
     if primary.isolated_for >= options.timeout().saturating_mul(2) {
         return Some(primary.isolated_for);
     }

@@ -175,7 +175,7 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
         _ if replica.is_sound() => None,
         _ if replica.is_unlinked() => Some("no link".to_owned()),
         _ if replica.is_recovering() => Some("recovering".to_owned()),
-        _ if replica.is_alive() => Some("left out".to_owned()),
+        _ if replica.is_alive() => Some("excluded".to_owned()),
         _ => Some("down".to_owned()),
     };
 
