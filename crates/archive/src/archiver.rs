@@ -415,7 +415,7 @@ impl Shared {
 
     fn has_uploaded_last(&self, uploader: &Uploader) -> bool {
         let instance = self.source.identity().instance;
-        uploader.manifest.as_ref().is_some_and(|manifest| manifest.uploader == instance.0)
+        uploader.manifest.as_ref().is_some_and(|manifest| manifest.uploader == Some(instance))
     }
 
     /// Makes the result of a round visible in the status, and wakes the maintenance.

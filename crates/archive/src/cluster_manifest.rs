@@ -37,10 +37,19 @@ const MAX_BRIDGED_GAP: Duration = Duration::from_secs(60);
 pub struct RowMap {
     /// Its version in the catalog.
     pub version: u64,
-    /// During an expansion, the number of buckets moved so far and the total to move.
-    pub moves: Option<(u32, u32)>,
+    /// `None` unless an expansion is moving rows.
+    pub moves: Option<MoveProgress>,
     /// The map, which only the service reads.
     pub value: Vec<u8>,
+}
+
+/// Progress of the moves that follow an expansion, in buckets of rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MoveProgress {
+    /// Buckets that their new shard serves.
+    pub moved: u32,
+    /// All buckets that move.
+    pub planned: u32,
 }
 
 /// The shards of a cluster, and the distribution of its rows.

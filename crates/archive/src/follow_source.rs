@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_wal::LogId;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Uptime;
@@ -29,7 +30,7 @@ pub struct FollowSource {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct FollowedLog {
-    log: u128,
+    log: LogId,
     timeline: u64,
     /// The LSN at which the site began to follow.
     pub(crate) from: u64,

@@ -153,7 +153,7 @@ fn join(blocks: &[Block]) -> Bytes {
 
 fn read_log(payload: &Bytes) -> Outcome<Vec<Block>> {
     let mut blocks = Vec::new();
-    for_each_block(NAME, payload.clone(), LOG.0, &mut Tip::default(), |block| {
+    for_each_block(NAME, payload.clone(), LOG, &mut Tip::default(), |block| {
         records(&block, 0, u64::MAX)?;
         blocks.push(block);
         Ok(())

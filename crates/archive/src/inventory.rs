@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use outrigger_wal::ClusterId;
+use outrigger_wal::{ClusterId, LogId};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, OUTDATED};
@@ -36,7 +36,7 @@ pub struct ShardPlan {
     pub end: Position,
     /// The segment size of the archived log, in bytes.
     pub segment_bytes: u64,
-    pub(crate) log: u128,
+    pub(crate) log: LogId,
     pub(crate) timeline: u64,
     pub(crate) snapshot: Snapshot,
 }
@@ -390,7 +390,7 @@ impl Inventory {
         // move only to a shard that has a snapshot, so once any have moved, a shard without one may
         // be lost.
         let moves = newest.map.as_ref().and_then(|map| map.moves);
-        let is_before_moves = moves.is_some_and(|(moved, _)| moved == 0);
+        let is_before_moves = moves.is_some_and(|progress| progress.moved == 0);
         let is_only_late =
             |shard: &i32| newest.is_key_value && (is_before_moves || self.has_snapshot(*shard));
         let in_use = &newest.shards | &self.cluster.uncut_shards;

@@ -71,7 +71,7 @@ pub use worker::Failure;
 pub mod internals {
     pub use crate::archive::{Archive, Rule};
     pub use crate::archiver::{ArchiveInitializer, Archiver};
-    pub use crate::cluster_manifest::{ConsistentCut, Layout, RestorePoint, RowMap};
+    pub use crate::cluster_manifest::{ConsistentCut, Layout, MoveProgress, RestorePoint, RowMap};
     pub use crate::detached::detached;
     pub use crate::follow_source::{FollowSource, SourceActivity};
     pub use crate::follower::{

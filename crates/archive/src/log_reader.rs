@@ -22,13 +22,13 @@ const READ_AHEAD_BYTES: u64 = 1 << 20;
 pub(crate) fn for_each_block(
     name: &str,
     mut payload: Bytes,
-    log: u128,
+    log: LogId,
     tip: &mut Tip,
     mut take: impl FnMut(Block) -> Result<()>,
 ) -> Result<()> {
     while !payload.is_empty() {
         let at = Lsn(tip.lsn);
-        let block = Block::open(payload.clone(), at, LogId(log)).map_err(|cause| {
+        let block = Block::open(payload.clone(), at, log).map_err(|cause| {
             ArchiveError::corrupt(name, format!("has an invalid block at LSN {at}: {cause}"))
         })?;
         if !tip.advance(&block) {

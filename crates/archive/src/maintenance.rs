@@ -52,7 +52,7 @@ impl Maintenance {
     }
 
     fn has_work(&self, source: &dyn Source, manifest: &Manifest) -> bool {
-        manifest.uploader == source.identity().instance.0
+        manifest.uploader == Some(source.identity().instance)
             && continues(manifest, source)
             && (self.has_garbage
                 || self.is_sweep_due(manifest, source.now())

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_wal::ClusterId;
+use outrigger_wal::{ClusterId, InstanceId};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, ObjectRef, Rule};
@@ -39,8 +39,8 @@ pub(crate) struct Manifest {
     pub(crate) closed_at: Option<Position>,
     /// The uptime at which the last deletion began.
     pub(crate) swept: Duration,
-    /// The replica that uploaded last, and takes the snapshots; 0 if there is none.
-    pub(crate) uploader: u128,
+    /// The replica that uploaded last, and takes the snapshots.
+    pub(crate) uploader: Option<InstanceId>,
     /// Whether the next snapshot is due, and must not reuse chunks.
     pub(crate) wants_snapshot: bool,
     pub(crate) pins: Vec<Pin>,
@@ -112,7 +112,7 @@ impl Manifest {
 
         let next = Timeline::new(self.current.number.saturating_add(1), branch, start, now);
         self.earlier.push(std::mem::replace(&mut self.current, next));
-        self.uploader = 0;
+        self.uploader = None;
         self.raise_series();
     }
 

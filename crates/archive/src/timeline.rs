@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use outrigger_replica::Identity;
-use outrigger_wal::{Block, ClusterId, Epoch, Lsn};
+use outrigger_wal::{Block, ClusterId, Epoch, LogId, Lsn};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::ObjectRef;
@@ -123,13 +123,13 @@ impl Tip {
 pub(crate) struct Branch {
     /// The generation that has begun it.
     pub(crate) generation: ClusterId,
-    pub(crate) log: u128,
+    pub(crate) log: LogId,
     pub(crate) segment_bytes: u64,
 }
 
 impl From<Identity> for Branch {
     fn from(Identity { cluster, log, segment_bytes, .. }: Identity) -> Self {
-        Self { generation: cluster, log: log.0, segment_bytes }
+        Self { generation: cluster, log, segment_bytes }
     }
 }
 

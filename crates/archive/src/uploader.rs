@@ -58,7 +58,7 @@ fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Rela
     };
 
     check_writer(manifest.cluster, identity.cluster)?;
-    if manifest.current.branch.log != identity.log.0 {
+    if manifest.current.branch.log != identity.log {
         return Ok(Relation::OtherLog);
     }
     if manifest.cluster != identity.cluster {
@@ -218,11 +218,11 @@ impl Uploader {
             Some(stall) if stall.end == end => stall.rounds.saturating_add(1),
             _ => 0,
         };
-        if view.commit.0 > end || seen.uploader == 0 {
+        if view.commit.0 > end || seen.uploader.is_none() {
             self.stalled = Some(Stall { end, rounds });
         }
         let patience = if is_primary { PATIENCE_ROUNDS } else { PATIENCE_ROUNDS + 1 };
-        let takes_over = rounds >= patience || seen.uploader == identity.instance.0;
+        let takes_over = rounds >= patience || seen.uploader == Some(identity.instance);
         let has_turn = view.is_preferred || takes_over;
 
         let gap = gap.filter(|gap| gap.end == end && gap.since <= now);
@@ -259,7 +259,7 @@ impl Uploader {
                 manifest.current.tip.clone_from(&log.tip);
                 manifest.current.extents.clone_from(&log.extents);
                 if has_turn {
-                    manifest.uploader = identity.instance.0;
+                    manifest.uploader = Some(identity.instance);
                 }
             }
             if is_primary && manifest.current.number == seen.current.number {
@@ -373,7 +373,7 @@ impl Uploader {
                 return;
             }
             manifest.cluster = identity.cluster;
-            manifest.uploader = 0;
+            manifest.uploader = None;
 
             // The earlier generation may still be uploading, so switch to object names that it will
             // not use.
@@ -437,7 +437,7 @@ impl Uploader {
                     interval: self.options.interval,
                     closed_at: None,
                     swept: Duration::ZERO,
-                    uploader: 0,
+                    uploader: None,
                     wants_snapshot: false,
                     pins: Vec::new(),
                     earlier: Vec::new(),

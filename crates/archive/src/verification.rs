@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use outrigger_replica::{FingerprintJob, StateStore};
+use outrigger_wal::LogId;
 use outrigger_wal::internals::disk::remove_all;
 
 use crate::archive::{Archive, ObjectRef, name_hash};
@@ -233,7 +234,7 @@ impl ShardCheck<'_> {
         Ok(())
     }
 
-    fn read_log(&mut self, log: u128, extents: &[Extent], tip: &mut Tip) -> Result<()> {
+    fn read_log(&mut self, log: LogId, extents: &[Extent], tip: &mut Tip) -> Result<()> {
         let is_first = tip.lsn == 0;
         if is_first && let Some(sample) = extents.iter().min_by_key(|extent| extent.object.bytes) {
             self.trusted.remove(name_hash(&sample.object.name));

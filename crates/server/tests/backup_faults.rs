@@ -196,7 +196,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
     let is_moving = |target: Target| {
         let map = inventory().plan(&target).unwrap().layout.map.unwrap();
-        map.moves.is_some_and(|(moved, _)| moved > 0)
+        map.moves.is_some_and(|progress| progress.moved > 0)
     };
     eventually("the archive has moved rows", || is_moving(Target::Latest));
     old.ask("backup create moving").ok();

@@ -346,7 +346,11 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
 #[test]
 fn the_latest_state_does_not_need_a_new_shard_to_which_no_rows_have_moved() {
     let mut site = Site::new();
-    let map = Some(RowMap { version: 2, moves: Some((0, 8)), value: vec![2] });
+    let map = Some(RowMap {
+        version: 2,
+        moves: Some(MoveProgress { moved: 0, planned: 8 }),
+        value: vec![2],
+    });
     let cut = ConsistentCut { began: time(1004), ended: time(1004), ..ConsistentCut::default() };
     let record =
         |layout| site.archive.record_layout(ClusterId(0), 1, &layout, OPEN, Some(&cut)).unwrap();

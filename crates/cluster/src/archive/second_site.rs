@@ -14,7 +14,7 @@ use outrigger_archive::internals::{FollowMode, FollowSource, Inventory, Layout};
 use outrigger_wal::ShardId;
 
 use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
-use crate::catalog::{Change, MoveProgress, PartitionMap};
+use crate::catalog::{Change, PartitionMap};
 
 impl PartitionMap {
     /// Returns the map of an archived layout.
@@ -23,7 +23,7 @@ impl PartitionMap {
         layout.map.as_ref().map(|map| Self {
             version: map.version,
             shards: layout.shards.iter().copied().map(ShardId).collect(),
-            moves: map.moves.map(|(moved, planned)| MoveProgress { moved, planned }),
+            moves: map.moves,
             value: map.value.clone().into(),
         })
     }

@@ -250,7 +250,7 @@ pub(crate) fn layout(state: &CatalogState) -> Layout {
         shards: state.shards_in_use().iter().map(|shard| shard.0).collect(),
         map: map.map(|map| RowMap {
             version: map.version,
-            moves: map.moves.map(|moves| (moves.moved, moves.planned)),
+            moves: map.moves,
             value: map.value.to_vec(),
         }),
         is_key_value: !state.has_embedders_program(),

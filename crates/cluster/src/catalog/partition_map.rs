@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use outrigger_archive::internals::MoveProgress;
 use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
 
@@ -23,15 +24,6 @@ pub struct PartitionMap {
     pub moves: Option<MoveProgress>,
     /// The map. Only the service reads it.
     pub value: Bytes,
-}
-
-/// Progress of the moves that follow an expansion, in buckets of rows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct MoveProgress {
-    /// Buckets that their new shard serves.
-    pub moved: u32,
-    /// All buckets that move.
-    pub planned: u32,
 }
 
 impl PartitionMap {

@@ -15,11 +15,12 @@ use outrigger_wal::internals::format::MAX_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, MIN_SEGMENT_BYTES, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::MoveProgress;
 use super::error::CatalogError;
 use super::in_sync_set::InSyncSet;
 use super::invariants::check_succession;
 use super::operation::{Operation, OperationId};
-use super::partition_map::{MoveProgress, PartitionMap};
+use super::partition_map::PartitionMap;
 use super::record::{Change, ShardDurableReport};
 use super::segment_status::SegmentStatus;
 use super::tables::{
