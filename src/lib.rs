@@ -16,7 +16,8 @@
 //!
 //! ## Optional features
 //!
-//! No feature is enabled by default.
+//! No feature is enabled by default. To read about all of them in a checkout, run
+//! `cargo doc --open --no-deps -p outrigger --all-features`.
 //!
 //! | feature | adds |
 //! |---|---|

@@ -169,7 +169,9 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
         seeds.iter().any(|seed| *seed != me.address && !others.contains_key(seed));
     if is_bystander && has_silent_seed {
         let seeds = explain_seeds(me, others);
-        return EntryStep::Blocked(format!("this node only joins the group of its seeds: {seeds}"));
+        return EntryStep::Blocked(format!(
+            "this node cannot start a group, and waits to join that of its seeds: {seeds}"
+        ));
     }
     if is_bystander {
         return EntryStep::Blocked(format!(

@@ -18,6 +18,23 @@ struct CommandLine {
 /// The options of [`NodeConfig::from_args`], for a command line that has your own options too.
 /// Needs the feature `clap`, and version 4 of that crate.
 ///
+/// | options | set |
+/// |---|---|
+/// | `--dir`, `--address`, `--peers` | the arguments of [`NodeConfig::new`]; all three are required |
+/// | `--clients` | the node's client address |
+/// | `--init`, `--import` | the bootstrap of a new group, and its first data |
+/// | `--join [KIND]`, `--group` | that the node adds itself through the peers, and to which group |
+/// | `--replicas`, `--min-in-sync` | how many nodes hold the data, and how many a write needs |
+/// | `--secret-file`, or the variable `OUTRIGGER_SECRET` | mutual TLS from a shared secret |
+/// | `--tls-authority`, `--tls-certificate`, `--tls-key`, `--tls-members` or `--tls-any-leaf`, `--tls-operators` | mutual TLS from ordinary certificates |
+/// | `--tls`, `--plaintext` | a directory with a cluster's certificates, or no TLS at all |
+/// | `--archive`, `--restore-from`, `--restore-to` | backups, with the feature `archive` |
+///
+/// For any other setting, such as `listen` or `takeover`, add an option of your own, and pass its
+/// value to the resulting [`NodeConfig`]. A lone seed refuses `--init`, because it would start a
+/// second group after the loss of its disk. Give your program a subcommand that calls
+/// [`Node::init`](crate::Node::init) instead.
+///
 /// ```
 /// # use outrigger_node::{NodeArgs, NodeConfig};
 /// use clap::Parser;
