@@ -101,7 +101,7 @@ pub(super) fn routed_ack(epoch: u64, acked_ms: u64) -> outrigger_testkit::Ack {
         path: outrigger_testkit::WritePath::Routed,
         key: bytes::Bytes::new(),
         value_crc32: 0,
-        position: outrigger_kv::CommitPosition { shard: 0, epoch, lsn: 0, end: 0 },
+        position: outrigger_kv::CommitPosition { epoch: Some(epoch), ..Default::default() },
         started_at: acked_at,
         acked_at,
     }

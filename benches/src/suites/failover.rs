@@ -195,7 +195,7 @@ impl Loss {
             return false;
         }
         match self.epoch {
-            Some(lost_epoch) => ack.position.epoch > lost_epoch,
+            Some(lost_epoch) => ack.position.epoch > Some(lost_epoch),
             None => ack.acked_at >= self.at + MIRROR_LOSS_TIME,
         }
     }

@@ -43,6 +43,7 @@ use super::connector::{Connector, Route};
 use super::protocol::{
     Answer, BucketOwners, Change, CommitPosition, ReadConsistency, Request, Token, next_key,
 };
+use crate::buckets::MapVersion;
 use crate::server_error::ServerError;
 use crate::store::{ClientId, Write};
 
@@ -212,9 +213,9 @@ pub struct WriteAck {
 impl WriteAck {
     /// Returns the token with which later reads see this write.
     pub fn read_token(&self) -> Option<Token> {
-        let CommitPosition { shard, epoch: number, end, .. } = self.position;
-        let epoch = Epoch { number, nonce: self.epoch_nonce? };
-        Some(Token { shard, write: ReadToken { epoch, end: Lsn(end) } })
+        let CommitPosition { shard, epoch, end, .. } = self.position;
+        let epoch = Epoch { number: epoch?, nonce: self.epoch_nonce? };
+        Some(Token { shard, write: ReadToken { epoch, end } })
     }
 }
 
@@ -227,7 +228,7 @@ pub struct PendingWrite {
     changes: Vec<Change>,
     sequence: OpenSequence,
     /// Bucket map version that the last request named.
-    map_version: u64,
+    map_version: Option<MapVersion>,
     deadline: Instant,
     /// `None` if the request could not be sent.
     response: Option<(Arc<RpcConnection>, PendingResponse)>,
@@ -478,10 +479,10 @@ fn write_request(
     level: Option<SyncLevel>,
     client: ClientId,
     sequence: u64,
-    map_version: u64,
+    map_version: Option<MapVersion>,
     changes: Vec<Change>,
 ) -> Request {
-    let client = client.0;
+    let client = Some(client);
     match level {
         None => Request::Write { client, sequence, map_version, changes },
         Some(level) => Request::WriteAtLevel { level, client, sequence, map_version, changes },
@@ -525,7 +526,7 @@ impl PendingWrite {
         // The records of one write follow each other, and the position is that of the last one.
         for change in self.changes.iter().rev() {
             let bytes = record_bytes(change);
-            next = CommitPosition { lsn: next.end.saturating_sub(bytes), ..next };
+            next = CommitPosition { lsn: Lsn(next.end.0.saturating_sub(bytes)), ..next };
             positions.push(next);
             next.end = next.lsn;
         }
@@ -606,7 +607,7 @@ impl PendingWrite {
     /// Decides the write on the current primary. Returns its position, or `None` if it has no
     /// effect and never will.
     async fn settle(&self) -> Result<Option<CommitPosition>, ClientError> {
-        let client = self.sequence.client.0;
+        let client = self.sequence.client;
         let sequence = self.sequence.number;
         let encode = |request: Request| {
             request.encode().map_err(|error| ClientError::InDoubt(error.to_string()))
@@ -666,8 +667,10 @@ impl PendingWrite {
     /// so this computes it.
     fn committed_ack(&self, position: CommitPosition) -> WriteAck {
         let bytes = self.changes.last().map(record_bytes);
-        let position =
-            CommitPosition { lsn: position.end.saturating_sub(bytes.unwrap_or(0)), ..position };
+        let position = CommitPosition {
+            lsn: Lsn(position.end.0.saturating_sub(bytes.unwrap_or(0))),
+            ..position
+        };
         WriteAck { position, epoch_nonce: None, is_committed: true }
     }
 }

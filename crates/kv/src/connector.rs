@@ -4,7 +4,7 @@
 //! never decreases.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outrigger_cluster::internals::admin::ShardLocation;
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::protocol::{Answer, BucketOwners, Change, Request};
+use crate::buckets::MapVersion;
 use crate::server_error::ServerError;
 
 /// Time limit for one address.
@@ -57,7 +58,7 @@ pub(super) struct Connector {
     /// Index of the address that is tried first.
     next: AtomicUsize,
     /// Newest bucket map version that was reported.
-    map_version: AtomicU64,
+    map_version: Mutex<Option<MapVersion>>,
     /// Location of the shard, as the coordinator reported it last.
     last_location: Mutex<Option<ShardLocation>>,
     bucket_owners: tokio::sync::Mutex<KnownOwners>,
@@ -77,21 +78,23 @@ impl Connector {
             cluster: RpcClient::new(tls),
             route,
             next: AtomicUsize::new(0),
-            map_version: AtomicU64::new(0),
+            map_version: Mutex::default(),
             last_location: Mutex::default(),
             bucket_owners: tokio::sync::Mutex::default(),
         }
     }
 
-    /// The map version that writes carry, or 0 if the client chooses the shard itself.
-    pub(super) fn map_version(&self) -> u64 {
-        self.map_version.load(Ordering::SeqCst)
+    /// The map version that writes carry; `None` if the client chooses the shard itself, or no
+    /// router has reported a map yet.
+    pub(super) fn map_version(&self) -> Option<MapVersion> {
+        *self.map_version.lock()
     }
 
     /// Records a map version unless a newer one is known.
-    pub(super) fn observe_map_version(&self, version: u64) {
+    pub(super) fn observe_map_version(&self, version: Option<MapVersion>) {
         if self.is_by_key() {
-            self.map_version.fetch_max(version, Ordering::SeqCst);
+            let mut known = self.map_version.lock();
+            *known = version.max(*known);
         }
     }
 
@@ -112,7 +115,7 @@ impl Connector {
         }
 
         let owns = |owners: &BucketOwners| {
-            changes.iter().all(|change| owners.owner(change.key()) == shard.0)
+            changes.iter().all(|change| owners.owner(change.key()) == shard)
         };
         let mut known = self.bucket_owners.lock().await;
         let KnownOwners { owners, asked_at } = &mut *known;

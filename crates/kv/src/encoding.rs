@@ -104,9 +104,21 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
 /// For `serialize_with` on a reason. It truncates the text, so that encoding an answer never fails
 /// because of its length.
 pub(crate) fn truncated<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(truncate(text))
+}
+
+/// As [`truncated`], for a reason that may be absent.
+pub(crate) fn truncated_option<S: Serializer>(
+    text: &Option<String>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    text.as_deref().map(truncate).serialize(serializer)
+}
+
+fn truncate(text: &str) -> &str {
     let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
-    serializer.serialize_str(&text[..end])
+    &text[..end]
 }

@@ -80,7 +80,7 @@ impl RangeRead {
             (Some(buckets), Some(bucket)) => buckets.contains(bucket),
             _ => false,
         });
-        let Some(version) = version else { return Answer::Moved { map_version: 0 } };
+        let Some(version) = version else { return Answer::Moved { map_version: None } };
 
         let answer = match self {
             Self::Scan { from, limit, .. } => {
@@ -94,7 +94,7 @@ impl RangeRead {
         };
 
         if !ownership.is_unchanged_since(version) {
-            return Answer::Moved { map_version: 0 };
+            return Answer::Moved { map_version: None };
         }
         answer.unwrap_or_else(|error| Answer::Failed { text: error.to_string() })
     }

@@ -7,7 +7,7 @@ use outrigger_cluster::internals::RoutingTable;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::buckets::Buckets;
+use crate::buckets::{Buckets, MapVersion};
 
 /// One routing table.
 #[derive(Clone, Debug)]
@@ -26,9 +26,9 @@ impl Deref for Routes {
 }
 
 impl Routes {
-    /// Returns the version of the bucket map; 0 if there is none.
-    pub(crate) fn map_version(&self) -> u64 {
-        self.buckets.as_ref().map_or(0, |buckets| buckets.version().0)
+    /// Returns the version of the bucket map, if there is one.
+    pub(crate) fn map_version(&self) -> Option<MapVersion> {
+        self.buckets.as_ref().map(|buckets| buckets.version())
     }
 }
 

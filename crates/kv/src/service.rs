@@ -39,6 +39,7 @@ use super::protocol::{
     Answer, Change, CommitPosition, MAX_BODY_BYTES, ReplicaJoin, Request, Status, Truncation,
 };
 use super::range_reads::{RangeRead, RangeReads};
+use crate::buckets::MapVersion;
 use crate::store::{
     ClientId, Op, OwnershipVersion, Rows, Write, WriteStatus, is_confirmed, is_following,
 };
@@ -130,7 +131,7 @@ impl Service {
         if status.serving_epoch.is_none() && !any_replica {
             let primary = status.config.as_ref().and_then(|config| config.replica(config.primary));
             let hint = primary.and_then(|replica| replica.addresses.first().cloned());
-            return Err(Answer::NotPrimary { hint: hint.unwrap_or_default() });
+            return Err(Answer::NotPrimary { hint });
         }
 
         let read = |read| Ok(PendingAnswer::Read { applied: status.commit, read });
@@ -142,7 +143,7 @@ impl Service {
             }
             Request::Get { key } => read(Read::Get(key)),
             Request::Read { key, consistency, timeout_millis } => {
-                let level = consistency.read_level(replica.identity().shard.0);
+                let level = consistency.read_level(replica.identity().shard);
                 let level = level.map_err(|error| Answer::Refused { text: error.to_string() })?;
                 let max_wait = Duration::from_millis(timeout_millis.into()).min(MAX_READ_TIME);
                 Ok(PendingAnswer::ReadAtLevel { key, level, max_wait })
@@ -152,11 +153,10 @@ impl Service {
             }
             Request::Count { buckets } => read(Read::Range(RangeRead::Count { buckets })),
             Request::WriteStatus { client, sequence, .. } => {
-                read(Read::WriteStatus(ClientId(client), sequence))
+                read(Read::WriteStatus(client, sequence))
             }
             Request::Settle { client, sequence, .. } => {
-                let client = ClientId(client);
-                self.check_writer(replica, client)
+                self.check_writer(replica, Some(client))
                     .map_err(|error| Answer::Failed { text: error.to_string() })?;
                 let settle = Write { client, sequence, op: Op::Settle };
                 append(replica, &[settle], client, sequence).map(AppendedWrite::into_settlement)
@@ -166,14 +166,14 @@ impl Service {
             {
                 // A second site is confirmed only after its promotion, so reject its clients first
                 // instead of making them wait.
-                self.check_writer(replica, ClientId(client)).map_err(WriterError::into_refusal)?;
+                self.check_writer(replica, client).map_err(WriterError::into_refusal)?;
                 Err(Answer::Busy)
             }
             Request::Write { client, sequence, map_version, changes } => {
-                self.write(replica, ClientId(client), sequence, map_version, changes, None)
+                self.write(replica, client, sequence, map_version, changes, None)
             }
             Request::WriteAtLevel { level, client, sequence, map_version, changes } => {
-                self.write(replica, ClientId(client), sequence, map_version, changes, Some(level))
+                self.write(replica, client, sequence, map_version, changes, Some(level))
             }
         }
     }
@@ -194,8 +194,8 @@ impl Service {
     }
 
     /// Rejects writes at a second site, and clients that use the follower's reserved ids.
-    fn check_writer(&self, replica: &Replica, client: ClientId) -> Result<(), WriterError> {
-        if client.is_reserved() {
+    fn check_writer(&self, replica: &Replica, client: Option<ClientId>) -> Result<(), WriterError> {
+        if client.is_some_and(ClientId::is_reserved) {
             return Err(WriterError::ReservedId);
         }
 
@@ -211,9 +211,9 @@ impl Service {
     fn write(
         &self,
         replica: &Replica,
-        client: ClientId,
+        client: Option<ClientId>,
         sequence: u64,
-        map_version: u64,
+        map_version: Option<MapVersion>,
         changes: Vec<Change>,
         level: Option<SyncLevel>,
     ) -> Result<PendingAnswer, Answer> {
@@ -224,11 +224,12 @@ impl Service {
         let keys = changes.iter().map(Change::key);
         let Some((_guard, ownership)) = self.rows.bucket_ownership().may_write(keys, map_version)
         else {
-            return Err(Answer::Moved { map_version: 0 });
+            return Err(Answer::Moved { map_version: None });
         };
 
         // Copied, because a slice would keep the whole request in memory until it is answered.
         let first_key = changes.first().map(|change| Bytes::copy_from_slice(change.key()));
+        let client = client.unwrap_or(ClientId::NONE);
         let writes: Vec<_> = changes
             .into_iter()
             .map(|change| Write { client, sequence, op: to_op(change) })
@@ -325,12 +326,8 @@ impl Service {
                 (epoch, end)
             }
             CommitOutcome::InDoubt { epoch, end } => {
-                return Answer::InDoubt(commit_position(
-                    replica,
-                    epoch.number,
-                    end,
-                    last_record_bytes,
-                ));
+                let position = commit_position(replica, Some(epoch.number), end, last_record_bytes);
+                return Answer::InDoubt(Some(position));
             }
         };
 
@@ -338,7 +335,7 @@ impl Service {
         self.commit_seconds.record(latency);
         record_commit(latency);
 
-        let position = commit_position(replica, epoch.number, end, last_record_bytes);
+        let position = commit_position(replica, Some(epoch.number), end, last_record_bytes);
         let epoch_nonce = epoch.nonce;
         if level.is_some_and(|level| level < SyncLevel::Durable) {
             // Whether the write takes effect is decided when it is applied, and this client
@@ -351,7 +348,7 @@ impl Service {
         }
 
         if replica.applied(end).await.is_err() {
-            return Answer::InDoubt(position);
+            return Answer::InDoubt(Some(position));
         }
 
         let committed = match level {
@@ -363,11 +360,11 @@ impl Service {
             // Without a client session, nothing records whether the write came before its bucket
             // was released. That is certain only if the ownership has not changed.
             _ if client == ClientId::NONE => match ownership {
-                Some(row) if self.has_moved(&row) => Answer::InDoubt(position),
+                Some(row) if self.has_moved(&row) => Answer::InDoubt(Some(position)),
                 _ => committed,
             },
             // The write was logged after its bucket was released, so it had no effect.
-            WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },
+            WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: None },
             // The session ended only after this record, which may have taken effect.
             WriteStatus::SessionEnded { at } if at >= end => Answer::TooOld,
             // This was a settlement or a duplicate write, so the outcome of the first record
@@ -395,7 +392,7 @@ impl Service {
                 // A scan takes time. If the replica stopped serving meanwhile, its rows may be
                 // outdated.
                 if epoch_before.is_none() || replica.status().serving_epoch != epoch_before {
-                    return Answer::NotPrimary { hint: String::new() };
+                    return Answer::NotPrimary { hint: None };
                 }
 
                 read.unwrap_or_else(|_| Answer::Failed {
@@ -412,12 +409,12 @@ impl Service {
     fn get(&self, key: &[u8]) -> Answer {
         let ownership = self.rows.bucket_ownership();
         let Some(version) = ownership.may_read(key) else {
-            return Answer::Moved { map_version: 0 };
+            return Answer::Moved { map_version: None };
         };
 
         let value = self.rows.get(key);
         if !ownership.is_unchanged_since(version) {
-            return Answer::Moved { map_version: 0 };
+            return Answer::Moved { map_version: None };
         }
 
         match value {
@@ -452,7 +449,7 @@ impl RequestHandler for Service {
             return caller.hang_up();
         }
         let (Some(service), Some(replica)) = (self.self_ref.upgrade(), self.replica.get()) else {
-            return respond(caller, op, &Answer::NotPrimary { hint: String::new() });
+            return respond(caller, op, &Answer::NotPrimary { hint: None });
         };
 
         self.requests_total.increment(1);
@@ -482,7 +479,7 @@ impl RequestHandler for Service {
 
         match self.promotion_queue.offer(incoming, body_bytes, is_promoting(&status)) {
             Offer::NotQueued(incoming) => service.process(replica, &status, incoming),
-            Offer::Full(_) => respond(caller, op, &Answer::NotPrimary { hint: String::new() }),
+            Offer::Full(_) => respond(caller, op, &Answer::NotPrimary { hint: None }),
             Offer::QueuedFirst => replica.spawn(service.process_queued(replica.clone())),
             Offer::Queued => {}
         }
@@ -563,7 +560,7 @@ fn status_answer(status: &ReplicaStatus) -> Status {
             saved_bytes: removed.bytes,
         }),
         last_join: status.last_join.map(|join| ReplicaJoin {
-            instance: join.replica.0,
+            instance: join.replica,
             from: join.from.0,
             to: join.to.0,
             stored_bytes: join.stored_bytes,
@@ -576,7 +573,7 @@ fn read_error_answer(error: &ReplicaError) -> Answer {
     let text = error.to_string();
     match error {
         // The client repeats the read at the next primary.
-        ReplicaError::NotPrimary | ReplicaError::Down(_) => Answer::NotPrimary { hint: text },
+        ReplicaError::NotPrimary | ReplicaError::Down(_) => Answer::NotPrimary { hint: Some(text) },
         ReplicaError::LostWrite { .. } | ReplicaError::UnknownWrite { .. } => {
             Answer::Refused { text }
         }
@@ -613,25 +610,25 @@ fn append(
         Ok(pending) => {
             Ok(AppendedWrite { at: Instant::now(), pending, client, sequence, last_record_bytes })
         }
-        Err(ReplicaError::NotPrimary) => Err(Answer::NotPrimary { hint: String::new() }),
+        Err(ReplicaError::NotPrimary) => Err(Answer::NotPrimary { hint: None }),
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => Err(Answer::Busy),
         Err(error @ ReplicaError::ReadOnly(_)) => Err(Answer::Failed { text: error.to_string() }),
         Err(ReplicaError::Log(error @ outrigger_wal::Error::RecordTooLarge { .. })) => {
             Err(Answer::TooLong { text: error.to_string() })
         }
         // The log was closed while the write was pending. Another primary will serve.
-        Err(_) => Err(Answer::NotPrimary { hint: String::new() }),
+        Err(_) => Err(Answer::NotPrimary { hint: None }),
     }
 }
 
 fn commit_position(
     replica: &Replica,
-    epoch: u64,
+    epoch: Option<u64>,
     end: Lsn,
     last_record_bytes: u64,
 ) -> CommitPosition {
-    let lsn = end.0.saturating_sub(last_record_bytes);
-    CommitPosition { shard: replica.identity().shard.0, epoch, lsn, end: end.0 }
+    let lsn = Lsn(end.0.saturating_sub(last_record_bytes));
+    CommitPosition { shard: replica.identity().shard, epoch, lsn, end }
 }
 
 /// Reports the status of a write. The client computes where its last record starts.
@@ -644,7 +641,7 @@ fn write_status_answer(replica: &Replica, write_status: WriteStatus) -> Answer {
             Answer::Refused { text: "the write was settled before it arrived".to_owned() }
         }
         WriteStatus::Applied { end } => {
-            let epoch = replica.epoch_at(end).map_or(0, |epoch| epoch.number);
+            let epoch = replica.epoch_at(end).map(|epoch| epoch.number);
             Answer::Committed(commit_position(replica, epoch, end, 0))
         }
     }
@@ -773,7 +770,12 @@ mod tests {
 
     fn put(key: &Bytes) -> Request {
         let change = Change::Put { key: key.clone(), value: Bytes::from_static(b"x") };
-        Request::Write { client: 1, sequence: 1, map_version: 0, changes: vec![change] }
+        Request::Write {
+            client: Some(ClientId(1)),
+            sequence: 1,
+            map_version: None,
+            changes: vec![change],
+        }
     }
 
     #[test]
@@ -796,12 +798,37 @@ mod tests {
     }
 
     #[test]
+    fn a_write_with_client_id_zero_has_no_name() {
+        let instance = TestInstance::open();
+        let connection = instance.connect();
+        let key = Bytes::from_static(b"key");
+        let zero = ClientId(0);
+
+        // Each write takes effect, although all have the same sequence number.
+        for (client, value) in [(Some(zero), "a"), (Some(zero), "b"), (None, "c"), (None, "d")] {
+            let changes = vec![Change::Put { key: key.clone(), value: value.into() }];
+            let write = Request::Write { client, sequence: 1, map_version: None, changes };
+            assert!(matches!(instance.request(&connection, &write), Answer::Committed(_)));
+
+            let get = Request::Get { key: key.clone() };
+            assert_eq!(instance.request(&connection, &get), Answer::Value(Some(value.into())));
+        }
+
+        let status =
+            Request::WriteStatus { client: zero, sequence: 1, map_version: None, key: None };
+        assert_eq!(instance.request(&connection, &status), Answer::Unknown);
+        let settle = Request::Settle { client: zero, sequence: 1, map_version: None, key: None };
+        assert!(matches!(instance.request(&connection, &settle), Answer::Refused { .. }));
+    }
+
+    #[test]
     fn a_write_of_another_cluster_is_not_called_lost() {
         let instance = TestInstance::open();
         let own = instance.replica.serving_epoch().unwrap();
         let epoch = outrigger_wal::Epoch { nonce: own.nonce ^ 1, ..own };
         let write = outrigger_replica::ReadToken { epoch, end: Lsn(9000) };
-        let consistency = ReadConsistency::Token(crate::protocol::Token { shard: 0, write });
+        let consistency =
+            ReadConsistency::Token(crate::protocol::Token { shard: ShardId(0), write });
         let read = Request::Read { key: Bytes::new(), consistency, timeout_millis: u32::MAX };
         let answer = instance.request(&instance.connect(), &read);
         assert!(format!("{answer:?}").contains("another cluster"), "{answer:?}");

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_kv::Change;
-use outrigger_kv::internals::{Buckets, Request};
+use outrigger_kv::internals::{Buckets, MapVersion, Request};
 use outrigger_net::internals::rpc::Service;
 use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId, encode_frame,
@@ -142,7 +142,9 @@ fn get(key: &str) -> Bytes {
 fn put(sequence: u64, key: &str) -> Bytes {
     let changes =
         vec![Change::Put { key: key.to_owned().into(), value: vec![b'x'; VALUE_BYTES].into() }];
-    Request::Write { client: 0, sequence, map_version: 1, changes }.encode().unwrap()
+    Request::Write { client: None, sequence, map_version: Some(MapVersion::FIRST), changes }
+        .encode()
+        .unwrap()
 }
 
 /// Attacks the primary with all clients at once, with the given kinds of flood in turn.

@@ -47,7 +47,7 @@ async fn ask(connection: &RpcConnection, request: &(Service, Bytes)) -> Result<B
 async fn every_listener_serves_only_connections_that_name_it() {
     let cluster = production();
     let agent = encoded(&AgentRequest::LogEvent { text: "hello".to_owned() });
-    let rows = outrigger_kv::internals::Request::Status { shard: Some(0) };
+    let rows = outrigger_kv::internals::Request::Status { shard: Some(ShardId(0)) };
     let rows = (Service::Rows, rows.encode().unwrap());
     let listeners = [
         ("sdw3:7070", -1, Role::Operator, agent),

@@ -33,7 +33,7 @@ pub(super) async fn check(cluster: &Cluster, load: &Load) -> Result<u32, Error> 
                 ack.shard == shard && ack.started_at >= began && ack.path != WritePath::Routed
             });
             let outcome = match ack {
-                Some(ack) => check_copies(cluster, shard, ack.position.end).await,
+                Some(ack) => check_copies(cluster, shard, ack.position.end.0).await,
                 None => Err("no write to it succeeds".into()),
             };
 

@@ -26,7 +26,7 @@ pub(crate) use crate::bucket_hash::{Bucket, BucketCount};
 /// Maximum number of past owners of a bucket.
 pub(crate) const MAX_PAST: usize = 64;
 
-/// Version of a map; 0 means none.
+/// Version of a bucket map. No map has a version below [`Self::FIRST`].
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize,
 )]

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use outrigger_replica::{ReadLevel, ReadToken, SyncLevel};
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_wal::{Epoch, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// Identifies a write of one shard, so that later reads can ask for it. Its text is
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Token {
     /// Shard of the write. Other shards refuse the token.
-    pub shard: i32,
+    pub shard: ShardId,
     /// Epoch in which the write was appended, and the end of its last record.
     #[serde(with = "ReadTokenDef")]
     pub write: ReadToken,
@@ -42,7 +42,7 @@ impl ReadConsistency {
     ///
     /// # Errors
     /// If the token belongs to another shard.
-    pub(crate) fn read_level(self, shard: i32) -> Result<ReadLevel, ForeignToken> {
+    pub(crate) fn read_level(self, shard: ShardId) -> Result<ReadLevel, ForeignToken> {
         match self {
             Self::Local => Ok(ReadLevel::Local),
             Self::AtLeast(lsn) => Ok(ReadLevel::AtLeast(lsn)),
@@ -60,7 +60,7 @@ impl FromStr for ReadConsistency {
         let lsn = |text: &str| text.parse().map(|lsn| Self::AtLeast(Lsn(lsn))).ok();
         let token = |text: &str| {
             let (shard, write) = text.split_once(':')?;
-            let token = Token { shard: shard.parse().ok()?, write: write.parse().ok()? };
+            let token = Token { shard: ShardId(shard.parse().ok()?), write: write.parse().ok()? };
             Some(Self::Token(token))
         };
 
@@ -83,9 +83,9 @@ impl FromStr for ReadConsistency {
 )]
 pub(crate) struct ForeignToken {
     /// Shard of the write that the token identifies.
-    pub token_shard: i32,
+    pub token_shard: ShardId,
     /// Shard that was asked for the row.
-    pub row_shard: i32,
+    pub row_shard: ShardId,
 }
 
 /// The text is not a valid [`ReadConsistency`].

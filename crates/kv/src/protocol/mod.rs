@@ -21,7 +21,7 @@
 //! one, asks every shard that ever owned the rows. So when a write is reported refused, every shard
 //! that a late duplicate may reach has refused it.
 //!
-//! Version 0 means that the client chose the shard itself. It asks the same shard later.
+//! A client that chose the shard itself names no version. It asks the same shard later.
 
 mod levels;
 mod limits;
@@ -32,10 +32,12 @@ use bytes::Bytes;
 use outrigger_net::CodecError;
 use outrigger_net::internals::PeerIdentity;
 use outrigger_replica::SyncLevel;
+use outrigger_wal::{InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
-use crate::buckets::{Bucket, BucketCount, Buckets};
-use crate::encoding::{self, PROTOCOL, bounded_list, truncated};
+use crate::buckets::{Bucket, BucketCount, Buckets, MapVersion};
+use crate::encoding::{self, PROTOCOL, bounded_list, truncated, truncated_option};
+use crate::store::ClientId;
 
 pub use levels::{InvalidConsistency, ReadConsistency, Token};
 
@@ -86,12 +88,13 @@ pub(crate) fn next_key(key: &[u8]) -> Bytes {
 pub enum Request {
     /// Makes all changes or none, exactly once for this client and sequence number.
     Write {
-        /// Id of the client. With id 0, the write takes effect each time it arrives.
-        client: u128,
+        /// Without an id, the write takes effect each time it arrives. The log cannot tell
+        /// [`ClientId::NONE`] from `None`, so that id has the same effect.
+        client: Option<ClientId>,
         /// Names this write of the client in all shards.
         sequence: u64,
-        /// Bucket map version that the client used; 0 if it chose the shard itself.
-        map_version: u64,
+        /// Bucket map version that the client used; `None` if it chose the shard itself.
+        map_version: Option<MapVersion>,
         /// 1 to [`MAX_ROWS`] changes, all to rows of one shard.
         #[serde(deserialize_with = "bounded_list")]
         changes: Vec<Change>,
@@ -102,11 +105,11 @@ pub enum Request {
         #[serde(with = "levels::SyncLevelDef")]
         level: SyncLevel,
         /// As in `Write`.
-        client: u128,
+        client: Option<ClientId>,
         /// As in `Write`.
         sequence: u64,
         /// As in `Write`.
-        map_version: u64,
+        map_version: Option<MapVersion>,
         /// As in `Write`.
         #[serde(deserialize_with = "bounded_list")]
         changes: Vec<Change>,
@@ -142,28 +145,28 @@ pub enum Request {
     /// Asks for an instance's epoch and log positions.
     Status {
         /// Shard whose primary should answer; `None` for the instance that receives the request.
-        shard: Option<i32>,
+        shard: Option<ShardId>,
     },
     /// Asks what became of a write.
     WriteStatus {
         /// Client id that the write named.
-        client: u128,
+        client: ClientId,
         /// Sequence number that the write named.
         sequence: u64,
         /// Map version that the write named.
-        map_version: u64,
+        map_version: Option<MapVersion>,
         /// Key of the write's first change, which locates its shard; `None` if the client chose the
         /// shard itself.
         key: Option<Bytes>,
     },
     /// Decides a write: if it is unknown, it is refused from now on.
     Settle {
-        /// Client id that the write named. A write with id 0 cannot be settled.
-        client: u128,
+        /// Client id that the write named. A write without an id cannot be settled.
+        client: ClientId,
         /// Sequence number that the write named.
         sequence: u64,
         /// Map version that the write named.
-        map_version: u64,
+        map_version: Option<MapVersion>,
         /// As in `WriteStatus`.
         key: Option<Bytes>,
     },
@@ -211,17 +214,17 @@ impl std::fmt::Debug for BucketSet {
 
 /// Shard of each bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BucketOwners(#[serde(deserialize_with = "encoding::bucket_list")] Vec<i32>);
+pub struct BucketOwners(#[serde(deserialize_with = "encoding::bucket_list")] Vec<ShardId>);
 
 impl BucketOwners {
     /// Lists the owners in the order of the buckets.
     pub(crate) fn new(map: &Buckets) -> Self {
-        Self(map.iter().map(|(_, assignment)| assignment.owner.0).collect())
+        Self(map.iter().map(|(_, assignment)| assignment.owner).collect())
     }
 
     /// Returns the shard that owns the row at `key`.
-    pub fn owner(&self, key: &[u8]) -> i32 {
-        let Some(count) = BucketCount::new(self.0.len()) else { return 0 };
+    pub fn owner(&self, key: &[u8]) -> ShardId {
+        let Some(count) = BucketCount::new(self.0.len()) else { return ShardId(0) };
         self.0[count.bucket_of(key).index()]
     }
 }
@@ -229,14 +232,14 @@ impl BucketOwners {
 /// Position of a committed write in the log of its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CommitPosition {
-    /// -1 if it is not known.
-    pub shard: i32,
-    /// Number of the epoch in which the write was appended; 0 if it is no longer known.
-    pub epoch: u64,
+    /// Shard whose log has the write.
+    pub shard: ShardId,
+    /// Number of the epoch in which the write was appended; `None` if it is no longer known.
+    pub epoch: Option<u64>,
     /// Start of the write's last record.
-    pub lsn: u64,
+    pub lsn: Lsn,
     /// End of the write's last record.
-    pub end: u64,
+    pub end: Lsn,
 }
 
 /// Answer of the router or of an instance to a [`Request`].
@@ -250,8 +253,9 @@ pub enum Answer {
         #[serde(serialize_with = "truncated")]
         text: String,
     },
-    /// The epoch ended before the write was decided.
-    InDoubt(CommitPosition),
+    /// The epoch ended before the write was decided, or the router got no usable answer from the
+    /// primary. The router does not know the position, and sends `None`.
+    InDoubt(Option<CommitPosition>),
     /// This replica does not know the write.
     Unknown,
     /// The write is older than what the client's session remembers.
@@ -262,9 +266,9 @@ pub enum Answer {
     SessionEnded,
     /// This replica does not serve, and nothing was done.
     NotPrimary {
-        /// Address of the primary, or why there is none. May be empty.
-        #[serde(serialize_with = "truncated")]
-        hint: String,
+        /// Address of the primary, or why there is none, if the server knows either.
+        #[serde(serialize_with = "truncated_option")]
+        hint: Option<String>,
     },
     /// Too many requests wait, and nothing was done.
     Busy,
@@ -285,8 +289,8 @@ pub enum Answer {
     /// The shard does not own the rows, or did not under the map version that the request named.
     /// Nothing was done.
     Moved {
-        /// Map version of the server that answers; 0 if it has no map.
-        map_version: u64,
+        /// Map version of the server that answers; `None` if it has no map.
+        map_version: Option<MapVersion>,
     },
     /// The write has reached the sync level that the request named.
     LevelReached {
@@ -300,8 +304,8 @@ pub enum Answer {
     },
     /// The router's bucket map. Instances have none, and answer `Failed`.
     BucketMap {
-        /// Version of the map; 0 if the router has none yet.
-        version: u64,
+        /// Version of the map; `None` if the router has none yet.
+        version: Option<MapVersion>,
         /// Number of shards that own buckets.
         shards: u16,
     },
@@ -351,7 +355,7 @@ pub struct Truncation {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaJoin {
     /// Id of the instance that serves the replica.
-    pub instance: u128,
+    pub instance: InstanceId,
     /// Start of the stream to the replica: the divergence point, or the end of the replica's log.
     pub from: u64,
     /// Up to where the log had been sent.

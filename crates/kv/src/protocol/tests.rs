@@ -10,13 +10,24 @@ fn requests() -> Vec<Request> {
     let put = Change::Put { key: key.clone(), value: Bytes::from_static(b"value") };
     let delete = Change::Delete { key: key.clone() };
     vec![
-        Request::Write { client: 7, sequence: 1, map_version: 3, changes: vec![put, delete] },
-        Request::Write { client: u128::MAX, sequence: u64::MAX, map_version: 0, changes: vec![] },
+        Request::Write {
+            client: Some(ClientId(7)),
+            sequence: 1,
+            map_version: Some(MapVersion(3)),
+            changes: vec![put, delete],
+        },
+        Request::Write {
+            client: Some(ClientId(u128::MAX)),
+            sequence: u64::MAX,
+            map_version: None,
+            changes: vec![],
+        },
+        Request::Write { client: None, sequence: 0, map_version: None, changes: vec![] },
         Request::WriteAtLevel {
             level: SyncLevel::Applied,
-            client: 7,
+            client: Some(ClientId(7)),
             sequence: 2,
-            map_version: 3,
+            map_version: Some(MapVersion(3)),
             changes: vec![Change::Delete { key: key.clone() }],
         },
         Request::Get { key: key.clone() },
@@ -37,10 +48,20 @@ fn requests() -> Vec<Request> {
         Request::Count { buckets: None },
         Request::Count { buckets: Some(some_buckets()) },
         Request::Status { shard: None },
-        Request::Status { shard: Some(4) },
-        Request::WriteStatus { client: 1, sequence: 2, map_version: 3, key: Some(key.clone()) },
-        Request::Settle { client: 1, sequence: 2, map_version: 3, key: Some(key) },
-        Request::Settle { client: 1, sequence: 2, map_version: 0, key: None },
+        Request::Status { shard: Some(ShardId(4)) },
+        Request::WriteStatus {
+            client: ClientId(1),
+            sequence: 2,
+            map_version: Some(MapVersion(3)),
+            key: Some(key.clone()),
+        },
+        Request::Settle {
+            client: ClientId(1),
+            sequence: 2,
+            map_version: Some(MapVersion(3)),
+            key: Some(key),
+        },
+        Request::Settle { client: ClientId(1), sequence: 2, map_version: None, key: None },
         Request::BucketMap,
         Request::BucketOwners,
     ]
@@ -48,7 +69,7 @@ fn requests() -> Vec<Request> {
 
 fn token() -> ReadConsistency {
     let epoch = Epoch { number: 3, nonce: 0xAB };
-    ReadConsistency::Token(Token { shard: 2, write: ReadToken { epoch, end: Lsn(4200) } })
+    ReadConsistency::Token(Token { shard: ShardId(2), write: ReadToken { epoch, end: Lsn(4200) } })
 }
 
 #[test]
@@ -70,7 +91,8 @@ fn some_buckets() -> BucketSet {
 }
 
 fn answers() -> Vec<Answer> {
-    let position = CommitPosition { shard: 2, epoch: 3, lsn: 4096, end: 4200 };
+    let position =
+        CommitPosition { shard: ShardId(2), epoch: Some(3), lsn: Lsn(4096), end: Lsn(4200) };
     let full = Status {
         epoch: 1,
         is_serving: true,
@@ -80,7 +102,7 @@ fn answers() -> Vec<Answer> {
         end: 5,
         last_truncation: Some(Truncation { from: 6, to: 7, saved_bytes: 8 }),
         last_join: Some(ReplicaJoin {
-            instance: 9,
+            instance: InstanceId(9),
             from: 10,
             to: 11,
             stored_bytes: 12,
@@ -92,11 +114,14 @@ fn answers() -> Vec<Answer> {
         Answer::Committed(position),
         Answer::TooLong { text: "no".to_owned() },
         Answer::Refused { text: "no".to_owned() },
-        Answer::InDoubt(position),
+        Answer::InDoubt(Some(position)),
+        Answer::InDoubt(None),
+        Answer::Committed(CommitPosition { epoch: None, ..position }),
         Answer::Unknown,
         Answer::TooOld,
         Answer::SessionEnded,
-        Answer::NotPrimary { hint: String::new() },
+        Answer::NotPrimary { hint: None },
+        Answer::NotPrimary { hint: Some("sdw1:7000".to_owned()) },
         Answer::Busy,
         Answer::Value(None),
         Answer::Value(Some(Bytes::from_static(b""))),
@@ -105,10 +130,12 @@ fn answers() -> Vec<Answer> {
         Answer::Status(Status::default()),
         Answer::Status(full),
         Answer::Failed { text: "x".repeat(1024) },
-        Answer::Moved { map_version: 7 },
-        Answer::BucketMap { version: 7, shards: 8 },
+        Answer::Moved { map_version: Some(MapVersion(7)) },
+        Answer::Moved { map_version: None },
+        Answer::BucketMap { version: Some(MapVersion(7)), shards: 8 },
+        Answer::BucketMap { version: None, shards: 0 },
         Answer::BucketOwners(None),
-        Answer::BucketOwners(Some(BucketOwners(vec![3; BucketCount::MIN.get()]))),
+        Answer::BucketOwners(Some(BucketOwners(vec![ShardId(3); BucketCount::MIN.get()]))),
         Answer::LevelReached { position, epoch_nonce: 6, committed: false },
     ]
 }
@@ -183,14 +210,24 @@ fn a_bucket_set_contains_what_was_inserted() {
 fn oversized_values_are_not_encoded() {
     let value = Bytes::from(vec![0; MAX_VALUE_BYTES + 1]);
     let put = Change::Put { key: Bytes::new(), value };
-    let write = Request::Write { client: 1, sequence: 1, map_version: 1, changes: vec![put] };
+    let write = Request::Write {
+        client: Some(ClientId(1)),
+        sequence: 1,
+        map_version: Some(MapVersion(1)),
+        changes: vec![put],
+    };
     assert!(matches!(write.encode(), Err(CodecError::TooLong { .. })));
 }
 
 #[test]
 fn a_receiver_enforces_the_limits_that_a_sender_ignores() {
     let receive = |changes| {
-        let write = Request::Write { client: 1, sequence: 1, map_version: 1, changes };
+        let write = Request::Write {
+            client: Some(ClientId(1)),
+            sequence: 1,
+            map_version: Some(MapVersion(1)),
+            changes,
+        };
         Request::decode(PROTOCOL.encode(&write))
     };
     let put = |key_bytes, value_bytes| Change::Put {
@@ -228,4 +265,7 @@ fn a_length_that_the_bytes_do_not_back_allocates_nothing() {
 fn a_long_reason_is_truncated_between_two_characters() {
     let body = Answer::Failed { text: "€".repeat(1000) }.encode().unwrap();
     assert_eq!(Answer::decode(body), Ok(Answer::Failed { text: "€".repeat(341) }));
+
+    let body = Answer::NotPrimary { hint: Some("€".repeat(1000)) }.encode().unwrap();
+    assert_eq!(Answer::decode(body), Ok(Answer::NotPrimary { hint: Some("€".repeat(341)) }));
 }

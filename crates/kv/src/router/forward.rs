@@ -16,6 +16,7 @@ use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{MAX_BUFFERED_PAGES, Router, merge};
+use crate::buckets::MapVersion;
 use crate::connection_pool::Purpose;
 use crate::protocol::{Answer, BucketSet, MAX_ROWS, Request};
 use crate::routes::{RouteReceiver, Routes};
@@ -61,7 +62,7 @@ impl RouteWait {
 
     /// Returns the answer for a request that was not carried out before its deadline.
     pub(super) fn timed_out(&self) -> Answer {
-        Answer::NotPrimary { hint: self.reason.clone() }
+        Answer::NotPrimary { hint: Some(self.reason.clone()) }
     }
 }
 
@@ -257,7 +258,7 @@ impl Router {
     /// or settles the write there.
     pub(super) async fn ask_all_owners(
         &self,
-        map_version: u64,
+        map_version: Option<MapVersion>,
         key: &[u8],
         body: Bytes,
         deadline: Instant,
@@ -267,7 +268,8 @@ impl Router {
             let routes = wait.current_routes();
             // ORDER: only the map version that the write named, or a later one, tells which shards
             // may have received it.
-            if routes.is_serving && routes.map_version() >= map_version.max(1) {
+            if routes.is_serving && routes.map_version() >= map_version.max(Some(MapVersion::FIRST))
+            {
                 let owners = merge::all_owners(&routes, key);
                 if owners.iter().any(|shard| !routes.shards.contains_key(shard)) {
                     // A shard that may have received the write no longer exists, so the outcome of

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use outrigger_wal::ShardId;
 
-use crate::buckets::{MoveState, Moving};
+use crate::buckets::{MapVersion, MoveState, Moving};
 use crate::protocol::{Answer, PAGE_BYTES};
 use crate::routes::Routes;
 
@@ -41,9 +41,13 @@ pub(super) enum Destination {
 }
 
 /// Finds the shard of a write under the map version that the write named.
-pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> Destination {
+pub(super) fn destination(
+    routes: &Routes,
+    keys: &[Bytes],
+    map_version: Option<MapVersion>,
+) -> Destination {
     let Some(buckets) = &routes.buckets else { return Destination::Wait };
-    let version = buckets.version().0;
+    let version = Some(buckets.version());
     if map_version > version {
         return Destination::Wait;
     }
@@ -57,7 +61,7 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
 
     // ORDER: checked before anything is sent. The client settles its write under this map version,
     // so the write must not reach a shard that acquired the rows later.
-    if assignments().any(|assignment| assignment.since.0 > map_version) {
+    if assignments().any(|assignment| Some(assignment.since) > map_version) {
         return Destination::Respond(Answer::Moved { map_version: version });
     }
     if let Some(other) = assignments().find(|assignment| assignment.owner != first.owner) {
@@ -182,7 +186,7 @@ mod tests {
     fn one_commit_decides_and_a_refusal_needs_all_owners() {
         let committed = Answer::Committed(CommitPosition::default());
         let refused = || Answer::Refused { text: String::new() };
-        let unavailable = || Answer::NotPrimary { hint: String::new() };
+        let unavailable = || Answer::NotPrimary { hint: None };
         assert_eq!(write_status(vec![refused(), unavailable(), committed.clone()]), committed);
         assert_eq!(write_status(vec![refused(), unavailable(), Answer::Unknown]), unavailable());
         assert_eq!(write_status(vec![refused(), Answer::TooOld]), Answer::TooOld);

@@ -27,7 +27,6 @@ use outrigger_cluster::internals::RoutedRequests;
 use outrigger_net::Tls;
 use outrigger_net::internals::ConnectionId;
 use outrigger_net::internals::rpc::{ClientHandle, RequestHandler};
-use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -167,7 +166,7 @@ impl Router {
 
         let deadline = Instant::now() + self.options.request_timeout;
         let routed =
-            RoutedRequest { op, body, map_version: 0, keys: Vec::new(), deadline, reservation };
+            RoutedRequest { op, body, map_version: None, keys: Vec::new(), deadline, reservation };
         match request {
             Request::Write { map_version, changes, .. }
             | Request::WriteAtLevel { map_version, changes, .. } => {
@@ -195,7 +194,7 @@ impl Router {
             Request::Scan { from, limit, .. } => self.scan(&from, limit, deadline).await,
             Request::Count { .. } => self.count(deadline).await,
             Request::Status { shard: Some(shard) } => {
-                let owner_of = |_: &Routes| Some(ShardId(shard));
+                let owner_of = |_: &Routes| Some(shard);
                 self.ask_owner(owner_of, body, deadline).await
             }
             Request::WriteStatus { map_version, key: Some(key), .. }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::internals::rpc::{PendingResponse, Service};
-use outrigger_wal::ShardId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -20,15 +19,16 @@ use super::Router;
 use super::client_connection::{ClientConnection, Reservation};
 use super::forward::{MAX_PENDING_REQUESTS, RouteWait};
 use super::merge::{self, Destination};
+use crate::buckets::MapVersion;
 use crate::connection_pool::Purpose;
-use crate::protocol::{Answer, CommitPosition};
+use crate::protocol::Answer;
 
 /// Client request that the router is handling.
 pub(super) struct RoutedRequest {
     pub(super) op: u64,
     pub(super) body: Bytes,
     /// Map version that a write named.
-    pub(super) map_version: u64,
+    pub(super) map_version: Option<MapVersion>,
     /// Keys of the rows that a write changes.
     pub(super) keys: Vec<Bytes>,
     pub(super) deadline: Instant,
@@ -158,7 +158,7 @@ async fn send(
                     && let Ok(response) = connection.request(Service::Rows, request.body.clone())
                 {
                     let client = Arc::clone(client);
-                    in_flight.spawn(wait_response(client, response, shard, number, request));
+                    in_flight.spawn(wait_response(client, response, number, request));
                     return;
                 }
             }
@@ -174,13 +174,12 @@ async fn send(
 async fn wait_response(
     client: Arc<ClientConnection>,
     response: PendingResponse,
-    shard: ShardId,
     number: u64,
     request: RoutedRequest,
 ) -> SendResult {
     let answer = match timeout_at(request.deadline, response.wait()).await {
         Ok(Ok(body)) => Answer::decode(body),
-        _ => Ok(Answer::InDoubt(CommitPosition { shard: shard.0, ..CommitPosition::default() })),
+        _ => Ok(Answer::InDoubt(None)),
     };
 
     match answer {
@@ -192,7 +191,7 @@ async fn wait_response(
             SendResult::Answered
         }
         Err(_) => {
-            client.answer(request.op, &Answer::InDoubt(CommitPosition::default()));
+            client.answer(request.op, &Answer::InDoubt(None));
             SendResult::Answered
         }
     }

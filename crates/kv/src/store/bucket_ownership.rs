@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::OWNERSHIP_PREFIX;
 use crate::bucket_hash::Bucket;
+use crate::buckets::MapVersion;
 use crate::encoding::STORED;
 
 /// Maximum number of changed keys that are tracked during a transfer of rows. With more changes the
@@ -271,12 +272,12 @@ impl BucketOwnership {
     }
 
     /// Checks whether rows with all of these keys may be written under this version of the bucket
-    /// map. If so, returns a guard that keeps the ownership unchanged. Version 0 skips the check of
+    /// map. If so, returns a guard that keeps the ownership unchanged. `None` skips the check of
     /// the version, because the client chose the shard itself.
     pub fn may_write<'k>(
         &self,
         mut keys: impl Iterator<Item = &'k Bytes>,
-        map_version: u64,
+        map_version: Option<MapVersion>,
     ) -> Option<(OwnershipGuard<'_>, OwnershipVersion)> {
         let frozen = self.frozen.read();
         let table = self.table.read();
@@ -288,7 +289,9 @@ impl BucketOwnership {
 
             match find(&table.buckets, key) {
                 None => true,
-                Some(Ownership::OwnedSince(since)) => map_version == 0 || *since <= map_version,
+                Some(Ownership::OwnedSince(since)) => {
+                    map_version.is_none_or(|version| *since <= version.0)
+                }
                 Some(Ownership::NotOwned { .. }) => false,
             }
         };
@@ -544,20 +547,20 @@ mod tests {
         let key = Bytes::from_static(b"key");
         let may_write =
             |map_version| ownership.may_write([&key].into_iter(), map_version).is_some();
-        assert!(may_write(1));
+        assert!(may_write(Some(MapVersion(1))));
 
         ownership.apply_change(
             bucket_of(&key),
             OwnershipChange::Release { map_version: 3, token: token(1) },
         );
-        assert!(!may_write(1));
-        assert!(!may_write(9));
+        assert!(!may_write(Some(MapVersion(1))));
+        assert!(!may_write(Some(MapVersion(9))));
         assert!(ownership.may_read(&key).is_none());
 
         ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
-        assert!(!may_write(4));
-        assert!(may_write(5));
-        assert!(may_write(0));
+        assert!(!may_write(Some(MapVersion(4))));
+        assert!(may_write(Some(MapVersion(5))));
+        assert!(may_write(None));
     }
 
     #[test]
@@ -571,29 +574,29 @@ mod tests {
         let first = freeze(release(3));
         let second = freeze(release(4));
 
-        assert!(!may_write(0));
-        assert!(!may_write(9));
+        assert!(!may_write(None));
+        assert!(!may_write(Some(MapVersion(9))));
         assert!(ownership.may_read(&key).is_some());
 
         // The first release could not be appended.
         drop(first);
-        assert!(!may_write(0));
-        assert!(ownership.clone().may_write([&key].into_iter(), 0).is_some());
+        assert!(!may_write(None));
+        assert!(ownership.clone().may_write([&key].into_iter(), None).is_some());
 
         ownership.apply_change(bucket_of(&key), release(4));
         drop(second);
-        assert!(!may_write(0), "the release was applied");
+        assert!(!may_write(None), "the release was applied");
 
         ownership.apply_change(bucket_of(&key), OwnershipChange::Acquire { map_version: 5 });
 
         // Outdated changes release nothing.
         let _late = (freeze(release(3)), freeze(OwnershipChange::Receive { token: token(9) }));
-        assert!(may_write(5));
+        assert!(may_write(Some(MapVersion(5))));
 
         let pending = freeze(release(7));
-        assert!(!may_write(5));
+        assert!(!may_write(Some(MapVersion(5))));
         drop(pending);
-        assert!(may_write(5));
+        assert!(may_write(Some(MapVersion(5))));
     }
 
     #[test]

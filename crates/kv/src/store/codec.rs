@@ -36,14 +36,13 @@ const SETTLE: u8 = 3;
 const MIGRATION_VERSION: u8 = STORED.version;
 const HEAD_BYTES: usize = 1 + 1 + 16 + 8 + 2;
 
-/// Random identity that a client chooses for itself. 0 means that the client does not use a
-/// session.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+/// Random identity that a client chooses for itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct ClientId(pub u128);
 
 impl ClientId {
-    /// No client. The write has no name, so it takes effect each time it is in the log, and it has
-    /// no status.
+    /// Stands for no client in a record. The write has no name, so it takes effect each time it is
+    /// in the log, and it has no status.
     pub const NONE: Self = Self(0);
 
     /// The ids of [follow marks](super::FOLLOW_MARKS). They have no client sessions, and a server

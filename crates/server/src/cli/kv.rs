@@ -270,18 +270,19 @@ async fn write(
     };
 
     let position = written.position;
+    let epoch = position.epoch.unwrap_or(0);
     let token = written.read_token().map(|token| token.to_string());
     let value = json!({
         "committed": written.is_committed,
-        "content": position.shard,
-        "epoch": position.epoch,
-        "lsn": position.lsn,
+        "content": position.shard.0,
+        "epoch": epoch,
+        "lsn": position.lsn.0,
         "token": token,
     });
 
     let outcome = if written.is_committed { "committed" } else { "accepted, not committed yet" };
     let token = token.map(|token| format!(", token {token}")).unwrap_or_default();
-    let text = format!("{outcome}: epoch {}, LSN {}{token}", position.epoch, position.lsn);
+    let text = format!("{outcome}: epoch {epoch}, LSN {}{token}", position.lsn.0);
     print_answer(json, &value, &text)?;
     Ok(Verdict::Good)
 }

@@ -259,9 +259,9 @@ impl Story<'_> {
         for ack in &acks {
             log.append(&Ack {
                 shard: ack.shard.0,
-                epoch: ack.position.epoch,
-                lsn: ack.position.lsn,
-                end: ack.position.end,
+                epoch: ack.position.epoch.unwrap_or(0),
+                lsn: ack.position.lsn.0,
+                end: ack.position.end.0,
                 key: String::from_utf8_lossy(&ack.key).into_owned(),
                 value_crc32: ack.value_crc32,
             })?;

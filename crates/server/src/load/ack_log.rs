@@ -12,9 +12,9 @@ use crate::Error;
 /// Acknowledgement of a committed row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Ack {
-    /// -1 if it is not known.
     #[serde(rename = "content")]
     pub(crate) shard: i32,
+    /// 0 if the primary no longer knew it.
     pub(crate) epoch: u64,
     /// Start of the row's record.
     pub(crate) lsn: u64,

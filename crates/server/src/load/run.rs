@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use outrigger_kv::{BucketOwners, Change, Client, ClientError, CommitPosition};
+use outrigger_wal::ShardId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::ack_log::Ack;
@@ -50,7 +51,7 @@ pub(crate) enum LoadControl {
 }
 
 struct WriteResult {
-    shard: i32,
+    shard: ShardId,
     rows: Vec<Row>,
     result: Result<Vec<CommitPosition>, ClientError>,
 }
@@ -83,7 +84,7 @@ struct Loader<'a, A> {
     finished: UnboundedReceiver<WriteResult>,
     /// `None`: all rows belong to one shard.
     owners: Option<BucketOwners>,
-    queues: BTreeMap<i32, Queue>,
+    queues: BTreeMap<ShardId, Queue>,
     /// Rows of refused writes, and why the first one was refused.
     refused: VecDeque<Row>,
     refusal: Option<String>,
@@ -192,13 +193,13 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
     }
 
     async fn add(&mut self, row: Row) {
-        let shard = self.owners.as_ref().map_or(0, |owners| owners.owner(&row.key));
+        let shard = self.owners.as_ref().map_or(ShardId(0), |owners| owners.owner(&row.key));
         self.queues.entry(shard).or_default().rows.push_back(row);
         self.write_next(shard).await;
     }
 
     /// Writes the first rows of a shard's queue, unless it must wait.
-    async fn write_next(&mut self, shard: i32) {
+    async fn write_next(&mut self, shard: ShardId) {
         let Some(queue) = self.queues.get_mut(&shard) else { return };
         if queue.is_writing || queue.rows.is_empty() || !self.refused.is_empty() {
             return;
@@ -278,7 +279,14 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
             let CommitPosition { shard, epoch, lsn, end } = position;
             let key = String::from_utf8_lossy(&row.key).into_owned();
             let value_crc32 = crc32fast::hash(&row.value);
-            (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 })?;
+            (self.on_ack)(Ack {
+                shard: shard.0,
+                epoch: epoch.unwrap_or(0),
+                lsn: lsn.0,
+                end: end.0,
+                key,
+                value_crc32,
+            })?;
         }
         Ok(())
     }

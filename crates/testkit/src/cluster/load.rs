@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use outrigger_cluster::internals::Dbid;
-use outrigger_kv::internals::{Answer, Request};
+use outrigger_kv::internals::{Answer, ClientId, Request};
 use outrigger_kv::{Change, Client, ClientError, CommitPosition, Route};
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ShardId;
@@ -66,7 +66,7 @@ pub struct Ack {
     pub key: Bytes,
     /// The CRC-32 of the row's value.
     pub value_crc32: u32,
-    /// Where the row's record is. The epoch is 0 if the primary no longer knew.
+    /// Where the row's record is.
     pub position: CommitPosition,
     /// When the request was sent.
     pub started_at: Duration,
@@ -268,7 +268,7 @@ impl Tally {
         addresses: Vec<String>,
         limit: Duration,
     ) {
-        let Ok(client) = outrigger_node::internals::random() else { return };
+        let Ok(client) = outrigger_node::internals::random().map(ClientId) else { return };
         let mut connection = None;
         let mut sequence = 0;
         while let Some(rows) = self.next_batch(&mut writer) {
@@ -280,7 +280,12 @@ impl Tally {
             };
 
             sequence += 1;
-            let request = Request::Write { client, sequence, map_version: 0, changes: puts(&rows) };
+            let request = Request::Write {
+                client: Some(client),
+                sequence,
+                map_version: None,
+                changes: puts(&rows),
+            };
             let started_at = self.began.elapsed();
             let answer = timeout(limit, admin::call(open, &request)).await;
             if let Ok(Ok(Answer::Committed(position))) = answer {

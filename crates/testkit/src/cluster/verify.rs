@@ -133,7 +133,7 @@ impl Verification {
         self.acked += acks.len();
 
         // For each acknowledgement, the newest epoch among it and all earlier ones.
-        let mut newest_so_far = Vec::<u64>::new();
+        let mut newest_so_far = Vec::<Option<u64>>::new();
         let mut primary_by_epoch = BTreeMap::new();
         for ack in acks {
             let epoch = ack.position.epoch;
@@ -147,7 +147,7 @@ impl Verification {
                 is_late |= primary != dbid;
             }
 
-            if is_late && epoch > 0 {
+            if is_late && epoch.is_some() {
                 self.out_of_turn += 1;
                 self.report(format!("acknowledged by an outdated primary: {ack:?}"));
             }
@@ -279,8 +279,8 @@ impl Log {
         let store = LsmStore::open(&dir.join("store"), LsmOptions::default())?;
         let mut missing = Vec::new();
         for (index, Ack { key, value_crc32, position, .. }) in acks.iter().enumerate() {
-            let must_be_logged = position.epoch > 0 && position.lsn >= self.start;
-            let is_logged = self.rows.get(&position.lsn) == Some(&(key.clone(), *value_crc32));
+            let must_be_logged = position.epoch.is_some() && position.lsn.0 >= self.start;
+            let is_logged = self.rows.get(&position.lsn.0) == Some(&(key.clone(), *value_crc32));
 
             // A later write to the key may have been committed without being acknowledged.
             let expected = self.latest.get(key).copied().unwrap_or(Some(*value_crc32));
@@ -295,7 +295,7 @@ impl Log {
             };
 
             let dir = dir.display();
-            let lsn = Lsn(position.lsn);
+            let lsn = position.lsn;
             missing.push((index, format!("{dir}: {place} lacks {key:?}, acknowledged at {lsn}")));
         }
 
@@ -330,14 +330,14 @@ mod tests {
 
     use super::*;
 
-    fn ack(path: WritePath, epoch: u64, started_ms: u64, acked_ms: u64) -> Ack {
+    fn ack(path: WritePath, epoch: Option<u64>, started_ms: u64, acked_ms: u64) -> Ack {
         Ack {
             writer: 0,
             shard: ShardId(0),
             path,
             key: Bytes::new(),
             value_crc32: 0,
-            position: CommitPosition { shard: 0, epoch, lsn: 0, end: 0 },
+            position: CommitPosition { epoch, ..CommitPosition::default() },
             started_at: Duration::from_millis(started_ms),
             acked_at: Duration::from_millis(acked_ms),
         }
@@ -352,21 +352,21 @@ mod tests {
     #[test]
     fn an_old_epoch_that_acknowledges_after_a_newer_one_is_found() {
         let old = WritePath::Replica(Dbid(1));
-        let newer = || ack(WritePath::Routed, 2, 20, 30);
+        let newer = || ack(WritePath::Routed, Some(2), 20, 30);
 
         // The row was sent before the newer epoch acknowledged anything, so it may also have been
         // decided before.
-        assert_eq!(out_of_turn(newer(), ack(old, 1, 10, 50)), 0);
-        assert_eq!(out_of_turn(newer(), ack(old, 1, 31, 50)), 1);
+        assert_eq!(out_of_turn(newer(), ack(old, Some(1), 10, 50)), 0);
+        assert_eq!(out_of_turn(newer(), ack(old, Some(1), 31, 50)), 1);
 
         // Settled so late that its epoch is no longer known, which proves nothing.
-        assert_eq!(out_of_turn(newer(), ack(old, 0, 31, 50)), 0);
+        assert_eq!(out_of_turn(newer(), ack(old, None, 31, 50)), 0);
     }
 
     #[test]
     fn two_replicas_that_acknowledge_in_one_epoch_are_found() {
         let [first, second] = [1, 2].map(|dbid| WritePath::Replica(Dbid(dbid)));
-        assert_eq!(out_of_turn(ack(first, 1, 1, 2), ack(second, 1, 3, 4)), 1);
+        assert_eq!(out_of_turn(ack(first, Some(1), 1, 2), ack(second, Some(1), 3, 4)), 1);
     }
 
     #[test]
@@ -386,7 +386,7 @@ mod tests {
     fn a_row_that_a_log_or_a_store_lacks_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let place = |log: &Log| {
-            let acked = Ack { key: "a".into(), ..ack(WritePath::Routed, 1, 0, 1) };
+            let acked = Ack { key: "a".into(), ..ack(WritePath::Routed, Some(1), 0, 1) };
             log.missing_rows(dir.path(), &[&acked], &Values::new()).unwrap().remove(0).1
         };
         let mut log = Log::default();

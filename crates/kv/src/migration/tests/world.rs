@@ -153,7 +153,7 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Shard {
-    fn accepts_write(&self, key: &Bytes, map_version: u64) -> bool {
+    fn accepts_write(&self, key: &Bytes, map_version: Option<MapVersion>) -> bool {
         let ownership = self.store.bucket_ownership();
         (self.recheck_epoch == 0 || is_confirmed(CLUSTER, &self.store, self.recheck_epoch))
             && ownership.may_write([key].into_iter(), map_version).is_some()
@@ -673,7 +673,7 @@ impl World {
         self.clients.keys().any(|key| {
             self.map.assignment_of(key).past_owners.iter().any(|past| {
                 let shard = &self.shards[usize::try_from(past.0).unwrap()];
-                shard.accepts_write(key, 0)
+                shard.accepts_write(key, None)
             })
         })
     }
@@ -683,7 +683,9 @@ impl World {
         self.clients.keys().map(|key| {
             let owned = |number| self.maps.iter().any(|map| map.shard_of(key) == ShardId(number));
             let shards = (0..).zip(&self.shards);
-            shards.filter(|(number, shard)| owned(*number) && shard.accepts_write(key, 0)).count()
+            shards
+                .filter(|(number, shard)| owned(*number) && shard.accepts_write(key, None))
+                .count()
         })
     }
 
@@ -817,7 +819,7 @@ impl World {
     fn arrive(&mut self, wire: WriteInFlight) {
         let WriteInFlight { key, sequence, map, value, shard } = wire;
         let id = self.clients[&key].id;
-        if !self.shards[shard].accepts_write(&key, map) {
+        if !self.shards[shard].accepts_write(&key, Some(MapVersion(map))) {
             return self.resend(&key, sequence);
         }
 

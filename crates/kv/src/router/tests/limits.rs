@@ -16,6 +16,8 @@ use super::super::super::protocol::{Answer, Request};
 use super::super::RouterOptions;
 use super::test_cluster::{CLUSTER, TestCluster, put};
 use super::write;
+use crate::buckets::MapVersion;
+use crate::store::ClientId;
 
 const CLIENTS: usize = 64;
 
@@ -91,9 +93,9 @@ fn router_memory_is_bounded_when_64_clients_never_read() {
 
     let gets = Request::Get { key: large }.encode().unwrap();
     let blocked_write = Request::Write {
-        client: 9,
+        client: Some(ClientId(9)),
         sequence: 1,
-        map_version: 1,
+        map_version: Some(MapVersion(1)),
         changes: vec![put(&unavailable_key, &value)],
     };
 

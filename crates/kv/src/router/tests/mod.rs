@@ -11,16 +11,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_replica::SyncLevel;
 use outrigger_testkit::eventually_async;
+use outrigger_wal::ShardId;
 use test_cluster::{TestCluster, put, send};
 
 use super::super::client::{Client, ClientError, ClientOptions};
 use super::super::connector::Route;
 use super::super::protocol::{Answer, CommitPosition, Request};
 use super::RouterOptions;
+use crate::buckets::MapVersion;
 use crate::store::{ClientId, Op, Rows, SessionLimits, Write};
 
 fn write(client: u128, sequence: u64, key: &Bytes, value: &str) -> Request {
-    Request::Write { client, sequence, map_version: 1, changes: vec![put(key, value)] }
+    let client = Some(ClientId(client));
+    Request::Write {
+        client,
+        sequence,
+        map_version: Some(MapVersion(1)),
+        changes: vec![put(key, value)],
+    }
 }
 
 /// Options of a router whose requests time out soon.
@@ -69,7 +77,7 @@ fn rows_are_stored_by_bucket_and_scanned_in_key_order() {
     for (key, value) in &rows {
         let value = std::str::from_utf8(value).unwrap();
         let place = cluster.runtime.block_on(client.write_request(vec![put(key, value)])).unwrap();
-        assert_eq!(place.shard, cluster.buckets.shard_of(key).0);
+        assert_eq!(place.shard, cluster.buckets.shard_of(key));
     }
 
     let stored = cluster.stored();
@@ -121,7 +129,7 @@ fn a_batch_on_one_shard_is_committed_and_a_cross_shard_batch_is_refused() {
     let also_here = cluster.key_on(0, 5);
     let there = cluster.key_on(1, 0);
     let together = vec![put(&here, "1"), put(&also_here, "2")];
-    assert_eq!(cluster.runtime.block_on(client.write_request(together)).unwrap().shard, 0);
+    assert_eq!(cluster.runtime.block_on(client.write_request(together)).unwrap().shard, ShardId(0));
 
     let across = vec![put(&here, "3"), put(&there, "4")];
     match cluster.runtime.block_on(client.write_request(across)) {
@@ -167,18 +175,13 @@ fn requests_wait_for_the_new_primary_while_other_shards_serve() {
     // its sequence number.
     let answer = match cluster.answer(pending_write) {
         Answer::InDoubt(_) => {
-            let settle = |kind: fn(u128, u64, u64, Option<Bytes>) -> Request| {
-                kind(1, 2, 1, Some(there.clone()))
+            let settle = Request::Settle {
+                client: ClientId(1),
+                sequence: 2,
+                map_version: Some(MapVersion(1)),
+                key: Some(there.clone()),
             };
-            cluster.request(
-                &connection,
-                &settle(|client, sequence, map, key| Request::Settle {
-                    client,
-                    sequence,
-                    map_version: map,
-                    key,
-                }),
-            )
+            cluster.request(&connection, &settle)
         }
         answer => answer,
     };
@@ -189,7 +192,7 @@ fn requests_wait_for_the_new_primary_while_other_shards_serve() {
     assert!(matches!(cluster.answer(count), Answer::Count(1..=2)));
     let again = cluster.request(&connection, &write(1, 4, &there, "served"));
     assert!(
-        matches!(again, Answer::Committed(CommitPosition { epoch, .. }) if epoch > 1),
+        matches!(again, Answer::Committed(CommitPosition { epoch: Some(epoch), .. }) if epoch > 1),
         "{again:?}"
     );
 }
@@ -201,7 +204,7 @@ fn writes_that_waited_for_a_primary_are_appended_in_order() {
 
     // No primary of shard 1 is known when the writes arrive.
     let mut table = cluster.routing_table();
-    table.shards.get_mut(&outrigger_wal::ShardId(1)).unwrap().is_available = false;
+    table.shards.get_mut(&ShardId(1)).unwrap().is_available = false;
     cluster.publish(table);
 
     let keys: Vec<_> = (0..60).map(|number| cluster.key_on(1, number)).collect();
@@ -230,19 +233,24 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
     let cluster = TestCluster::new(1, 1, RouterOptions::default());
     let (unresponsive, route) = cluster.unresponsive_primary(0);
     let mut silent = cluster.routing_table();
-    silent.shards.insert(outrigger_wal::ShardId(0), route);
+    silent.shards.insert(ShardId(0), route);
     cluster.publish(silent.clone());
 
     let connection = cluster.connect_to_router(&cluster.router.address);
     let key = cluster.key_on(0, 0);
     let responses = send(&connection, &write(1, 1, &key, "in doubt"));
     let router = &cluster.router.router;
-    let is_forwarded = async || router.pool.pending_writes(outrigger_wal::ShardId(0)) > 0;
+    let is_forwarded = async || router.pool.pending_writes(ShardId(0)) > 0;
     cluster.runtime.block_on(eventually_async("the write is forwarded", is_forwarded));
     cluster.publish(cluster.routing_table());
-    assert!(matches!(cluster.answer(responses), Answer::InDoubt(CommitPosition { shard: 0, .. })));
+    assert_eq!(cluster.answer(responses), Answer::InDoubt(None));
 
-    let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key.clone()) };
+    let settle = Request::Settle {
+        client: ClientId(1),
+        sequence: 1,
+        map_version: Some(MapVersion(1)),
+        key: Some(key.clone()),
+    };
     assert!(matches!(cluster.request(&connection, &settle), Answer::Refused { .. }));
 
     // The same through a client: the value is stored once, and never reported refused.
@@ -263,13 +271,13 @@ fn a_write_to_a_silent_primary_is_in_doubt_until_its_client_settles_it() {
 fn requests_that_time_out_unsent_have_no_effect() {
     let cluster = TestCluster::new(1, 1, short_timeout());
     let mut table = cluster.routing_table();
-    table.shards.get_mut(&outrigger_wal::ShardId(0)).unwrap().is_available = false;
+    table.shards.get_mut(&ShardId(0)).unwrap().is_available = false;
     cluster.publish(table);
 
     let connection = cluster.connect_to_router(&cluster.router.address);
     let key = cluster.key_on(0, 0);
     match cluster.request(&connection, &write(1, 1, &key, "late")) {
-        Answer::NotPrimary { hint } => assert!(hint.contains("content 0"), "{hint}"),
+        Answer::NotPrimary { hint: Some(hint) } => assert!(hint.contains("content 0"), "{hint}"),
         other => panic!("{other:?}"),
     }
 
@@ -311,7 +319,7 @@ fn a_shard_can_be_reached_without_a_coordinator() {
 
     // The mirror's address comes first, and the mirror does not serve.
     let addresses = [1, 0].map(|at: usize| replicas[at].replica.local_addr().to_string()).to_vec();
-    let route = Route::Direct { shard: outrigger_wal::ShardId(0), addresses };
+    let route = Route::Direct { shard: ShardId(0), addresses };
     let options = ClientOptions {
         tls: None,
         coordinators: vec![],
@@ -337,7 +345,7 @@ fn a_direct_write_to_a_shard_that_does_not_own_the_row_is_refused() {
     for shard in 0..2_i32 {
         let replica = &cluster.shards[usize::try_from(shard).unwrap()].replicas[0].replica;
         let route = Route::Direct {
-            shard: outrigger_wal::ShardId(shard),
+            shard: ShardId(shard),
             addresses: vec![replica.local_addr().to_string()],
         };
         let coordinators = vec![cluster.router.address.clone()];
@@ -368,19 +376,20 @@ fn status_is_answered_by_the_primary_of_a_shard() {
     let connection = cluster.connect_to_router(&cluster.router.address);
     let status = |shard| Request::Status { shard };
     assert!(
-        matches!(cluster.request(&connection, &status(Some(1))), Answer::Status(found) if found.is_serving)
+        matches!(cluster.request(&connection, &status(Some(ShardId(1)))), Answer::Status(found) if found.is_serving)
     );
 
     // Only the request for an unknown shard may time out, so it has a router of its own.
     let impatient = cluster.open_router(short_timeout());
     impatient.publisher.publish(cluster.routing_table());
 
-    let unknown = cluster.request(&cluster.connect_to_router(&impatient.address), &status(Some(9)));
+    let unknown =
+        cluster.request(&cluster.connect_to_router(&impatient.address), &status(Some(ShardId(9))));
     assert!(matches!(unknown, Answer::NotPrimary { .. }));
     assert!(matches!(cluster.request(&connection, &status(None)), Answer::Failed { .. }));
     assert_eq!(
         cluster.request(&connection, &Request::BucketMap),
-        Answer::BucketMap { version: 1, shards: 2 }
+        Answer::BucketMap { version: Some(MapVersion::FIRST), shards: 2 }
     );
 }
 
@@ -410,6 +419,11 @@ fn an_idle_client_whose_session_has_ended_continues_and_a_repeated_write_has_no_
     }
 
     // The write took effect, so it must not be reported as refused.
-    let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key) };
+    let settle = Request::Settle {
+        client: ClientId(1),
+        sequence: 1,
+        map_version: Some(MapVersion(1)),
+        key: Some(key),
+    };
     assert_eq!(cluster.request(&connection, &settle), Answer::SessionEnded);
 }

@@ -6,20 +6,24 @@
 use bytes::Bytes;
 use outrigger_net::internals::rpc::{PendingResponse, Service};
 use outrigger_replica::SyncLevel;
+use outrigger_wal::ShardId;
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};
 use super::super::RouterOptions;
 use super::test_cluster::{TestCluster, bucket, put};
 use super::{short_timeout, write};
+use crate::buckets::MapVersion;
 use crate::migration::{MigrationReply, MigrationRequest};
-use crate::store::{MoveToken, OwnershipChange};
+use crate::store::{ClientId, MoveToken, OwnershipChange};
 
-fn outcome(sequence: u64, map_version: u64, key: &Bytes) -> Request {
-    Request::WriteStatus { client: 1, sequence, map_version, key: Some(key.clone()) }
+const FIRST_MAP: Option<MapVersion> = Some(MapVersion::FIRST);
+
+fn outcome(sequence: u64, map_version: Option<MapVersion>, key: &Bytes) -> Request {
+    Request::WriteStatus { client: ClientId(1), sequence, map_version, key: Some(key.clone()) }
 }
 
-fn settle(sequence: u64, map_version: u64, key: &Bytes) -> Request {
-    Request::Settle { client: 1, sequence, map_version, key: Some(key.clone()) }
+fn settle(sequence: u64, map_version: Option<MapVersion>, key: &Bytes) -> Request {
+    Request::Settle { client: ClientId(1), sequence, map_version, key: Some(key.clone()) }
 }
 
 #[test]
@@ -33,9 +37,12 @@ fn a_write_committed_before_its_bucket_moved_is_reported_committed() {
     cluster.move_bucket(bucket(&key), 1);
     cluster.publish(cluster.routing_table());
 
-    for request in [outcome(1, 1, &key), settle(1, 1, &key)] {
+    for request in [outcome(1, FIRST_MAP, &key), settle(1, FIRST_MAP, &key)] {
         let answer = cluster.request(&connection, &request);
-        assert!(matches!(answer, Answer::Committed(CommitPosition { shard: 0, .. })), "{answer:?}");
+        assert!(
+            matches!(answer, Answer::Committed(CommitPosition { shard: ShardId(0), .. })),
+            "{answer:?}"
+        );
     }
 }
 
@@ -48,21 +55,27 @@ fn a_settled_write_is_refused_by_every_shard_after_a_move() {
     // The write named the first map and never arrived. Its bucket moves, and its client settles it.
     cluster.move_bucket(bucket(&key), 1);
     cluster.publish(cluster.routing_table());
-    assert_eq!(cluster.request(&connection, &outcome(1, 1, &key)), Answer::Unknown);
-    assert!(matches!(cluster.request(&connection, &settle(1, 1, &key)), Answer::Refused { .. }));
-    assert!(matches!(cluster.request(&connection, &outcome(1, 1, &key)), Answer::Refused { .. }));
+    assert_eq!(cluster.request(&connection, &outcome(1, FIRST_MAP, &key)), Answer::Unknown);
+    assert!(matches!(
+        cluster.request(&connection, &settle(1, FIRST_MAP, &key)),
+        Answer::Refused { .. }
+    ));
+    assert!(matches!(
+        cluster.request(&connection, &outcome(1, FIRST_MAP, &key)),
+        Answer::Refused { .. }
+    ));
 
     // Late duplicates of the write: through the router, at the old owner, and at the new one.
     let late = write(1, 1, &key, "late");
-    let map_version = cluster.buckets.version().0;
+    let map_version = Some(cluster.buckets.version());
     assert_eq!(cluster.request(&connection, &late), Answer::Moved { map_version });
     assert_eq!(
         cluster.request(&cluster.connect_to_shard(0), &late),
-        Answer::Moved { map_version: 0 }
+        Answer::Moved { map_version: None }
     );
     assert_eq!(
         cluster.request(&cluster.connect_to_shard(1), &late),
-        Answer::Moved { map_version: 0 }
+        Answer::Moved { map_version: None }
     );
     assert!(cluster.stored().iter().all(|rows| !rows.contains_key(&key)));
 }
@@ -72,18 +85,18 @@ fn late_writes_are_refused_after_a_bucket_moved_away_and_back() {
     let mut cluster = TestCluster::new(2, 1, RouterOptions::default());
     let connection = cluster.connect_to_router(&cluster.router.address);
     let key = cluster.key_on(0, 0);
-    let first = cluster.buckets.version().0;
+    let first = Some(cluster.buckets.version());
     cluster.move_bucket(bucket(&key), 1);
     cluster.move_bucket(bucket(&key), 0);
     cluster.publish(cluster.routing_table());
 
     // The duplicate names the first map, under which shard 0 owned the bucket as it does now.
     let late = write(1, 1, &key, "late");
-    let map_version = cluster.buckets.version().0;
+    let map_version = Some(cluster.buckets.version());
     assert_eq!(cluster.request(&connection, &late), Answer::Moved { map_version });
     assert_eq!(
         cluster.request(&cluster.connect_to_shard(0), &late),
-        Answer::Moved { map_version: 0 }
+        Answer::Moved { map_version: None }
     );
 
     // Under the newest map the write is accepted.
@@ -104,13 +117,18 @@ fn a_router_with_an_outdated_map_serves_nothing_for_the_moved_bucket() {
     cluster.move_bucket(bucket(&key), 1);
     cluster.publish(cluster.routing_table());
 
-    let map_version = cluster.buckets.version().0;
+    let map_version = Some(cluster.buckets.version());
     let connection = cluster.connect_to_router(&cluster.router.address);
     let stale = cluster.connect_to_router(&old.address);
-    let put = Request::Write { client: 1, sequence: 1, map_version, changes: vec![put(&key, "x")] };
+    let put = Request::Write {
+        client: Some(ClientId(1)),
+        sequence: 1,
+        map_version,
+        changes: vec![put(&key, "x")],
+    };
     assert!(matches!(
         cluster.request(&connection, &put),
-        Answer::Committed(CommitPosition { shard: 1, .. })
+        Answer::Committed(CommitPosition { shard: ShardId(1), .. })
     ));
 
     // To report the write as unknown or refused would be wrong.
@@ -148,9 +166,9 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
         let changes = vec![put(&key, value)];
         Request::WriteAtLevel {
             level: SyncLevel::Local,
-            client: 1,
+            client: Some(ClientId(1)),
             sequence,
-            map_version: 0,
+            map_version: None,
             changes,
         }
     };
@@ -172,7 +190,10 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
 
     // This request comes after the release, and has nothing to wait for.
     assert_eq!(reply(change_ownership(Vec::new())), MigrationReply::Done);
-    assert_eq!(cluster.request(&connection, &write(2, "lost")), Answer::Moved { map_version: 0 });
+    assert_eq!(
+        cluster.request(&connection, &write(2, "lost")),
+        Answer::Moved { map_version: None }
+    );
 
     drop(stall);
     assert_eq!(reply(release), MigrationReply::Done);
@@ -187,8 +208,12 @@ fn requests_wait_for_a_moving_bucket_and_never_see_duplicate_rows() {
     assert!(matches!(cluster.request(&connection, &write(1, 1, &key, "x")), Answer::Committed(_)));
 
     // The row is copied to the new owner, and the old one still serves it.
-    let copied =
-        Request::Write { client: 9, sequence: 1, map_version: 0, changes: vec![put(&key, "x")] };
+    let copied = Request::Write {
+        client: Some(ClientId(9)),
+        sequence: 1,
+        map_version: None,
+        changes: vec![put(&key, "x")],
+    };
     assert!(matches!(cluster.request(&cluster.connect_to_shard(1), &copied), Answer::Committed(_)));
 
     let count = Request::Count { buckets: None };
@@ -210,7 +235,10 @@ fn requests_wait_for_a_moving_bucket_and_never_see_duplicate_rows() {
     assert_eq!((cluster.answer(scans), cluster.answer(counts)), (rows, Answer::Count(1)));
 
     // The write named the old map, so its client has to send it again.
-    assert_eq!(cluster.answer(writes), Answer::Moved { map_version: cluster.buckets.version().0 });
+    assert_eq!(
+        cluster.answer(writes),
+        Answer::Moved { map_version: Some(cluster.buckets.version()) }
+    );
 }
 
 #[test]
@@ -223,6 +251,6 @@ fn a_client_retries_with_the_newer_map_under_the_same_sequence() {
     cluster.publish(cluster.routing_table());
 
     let place = cluster.runtime.block_on(client.write_request(vec![put(&key, "2")])).unwrap();
-    assert_eq!(place.shard, 1);
+    assert_eq!(place.shard, ShardId(1));
     assert_eq!(cluster.stored()[1][&key], "2");
 }
