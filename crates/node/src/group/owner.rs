@@ -24,6 +24,10 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         running.as_ref().filter(|_| is_open).map(|running| Arc::clone(&running.state))
     }
 
+    fn waiting(&self) -> Option<String> {
+        self.local.status.borrow().waiting.as_ref().map(ToString::to_string)
+    }
+
     fn check_can_read(&self, _: ReadLevel) -> Result<(), Error> {
         self.check_open()?;
         if self.local.status.borrow().role == NodeRole::Witness {

@@ -105,6 +105,11 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
     /// A rebuild waits for the holders of the result, so it must not be held during a long wait.
     fn open_state(&self) -> Option<Arc<OpenState<S>>>;
 
+    /// Returns why the replica is not open yet, if the owner knows what it waits for.
+    fn waiting(&self) -> Option<String> {
+        None
+    }
+
     /// Fails once the owner has failed or is shut down.
     fn check_open(&self) -> Result<(), Error>;
 

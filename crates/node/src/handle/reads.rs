@@ -154,7 +154,9 @@ impl<S: ReplicatedState> dyn Owner<S> {
                         return Err(error.with_kind(ErrorKind::Timeout));
                     }
                     Err(error) => {
-                        let message = format!("this node has not caught up yet: {error}");
+                        let waiting = self.waiting().filter(|_| self.open_state().is_none());
+                        let reason = waiting.unwrap_or_else(|| error.to_string());
+                        let message = format!("this node has not caught up yet: {reason}");
                         return Err(Error::new(ErrorKind::CatchingUp, message));
                     }
                 }

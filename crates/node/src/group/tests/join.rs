@@ -47,6 +47,20 @@ async fn wait_for_membership(node: &Node<Counters>) {
 }
 
 #[tokio::test]
+async fn a_read_on_a_seed_that_was_never_bootstrapped_says_so() {
+    let group = Group::new(1);
+    let seed = open(group.joining(0, &[0]).with_write_timeout(Duration::from_millis(50))).await;
+    wait_for_status(&seed, |status| {
+        status.waiting.as_ref().is_some_and(|waiting| waiting.to_string().contains("`init`"))
+    })
+    .await;
+
+    let error = seed.read(ReadLevel::Linearizable, |_| ()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::CatchingUp);
+    assert!(error.to_string().contains("`init`"), "{error}");
+}
+
+#[tokio::test]
 async fn three_nodes_with_one_seed_form_a_group_that_outlives_the_disk_of_that_seed() {
     let group = Group::new(3);
     let second = open(group.joining(1, &[0])).await;
