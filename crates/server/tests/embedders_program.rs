@@ -101,7 +101,10 @@ fn an_instance_that_its_old_store_holds_is_reported_passed_over_and_restarted() 
         cluster.kill(4);
         cluster.wait_for_state("-e", "content 0 does not serve");
         let state = cluster.ask("state -e").out;
-        assert!(state.contains("is failing") && !state.contains("taken over content 0"), "{state}");
+        assert!(
+            state.contains("is failing") && !state.contains("taken over in content 0"),
+            "{state}"
+        );
 
         // Without `recover`, the held process keeps running, and has to yield to its mirror.
         let held = cluster.pid(2);

@@ -53,7 +53,7 @@ fn a_lost_host_is_one_finding_with_its_effects() {
     assert_eq!(host.what, "host sdw2 does not answer");
     let effects = [
         "contents 0 and 1 have only one copy",
-        "taken over content 1",
+        "taken over in content 1",
         "no standby",
         "agents vote",
     ];
