@@ -71,7 +71,7 @@ def draw(figure, cases):
     axes.invert_yaxis()
     axes.margins(x=0.1)
     axes.set_xlabel("MB/s (a dot is a round)")
-    axes.legend(legend.values(), legend.keys(), loc="upper right")
+    axes.legend(legend.values(), legend.keys(), loc="upper left", bbox_to_anchor=(1, 1))
 
 
 def details(cases):
