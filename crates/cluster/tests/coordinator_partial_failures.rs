@@ -6,7 +6,7 @@ use outrigger_cluster::internals::admin::{
     InstanceCondition, RecoverMode, Request, ShardCondition, Task,
 };
 use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
-use outrigger_cluster::internals::{Action, DiskVerdict, FlappingReplica};
+use outrigger_cluster::internals::{Action, DiskVerdict, FlappingReplica, Input};
 use outrigger_net::Message;
 use outrigger_net::internals::rpc::Encoding;
 
@@ -173,24 +173,88 @@ fn writes_are_said_to_wait_for_a_required_mirror_without_a_link() {
     assert_eq!(fleet.state().shards[1].condition, ShardCondition::BelowMinInSync);
 }
 
-#[test]
-fn recover_begins_a_new_count_for_a_flapping_mirror() {
+/// Returns a pair whose mirror was recovered, and does not catch up.
+fn pair_with_lagging_mirror() -> Fleet {
     let mut fleet = Fleet::mirrored(1, 2);
-    let replica = instance_of(0, Mirror);
     fleet.kill(dbid_of(0, Mirror));
     fleet.run(Duration::from_secs(2));
+
     fleet.grows = false;
     fleet.done(&RECOVER);
+    fleet.run(Duration::from_secs(20));
+    fleet
+}
 
+/// Lets the primary report for a second how often its mirror has connected without progress.
+fn report_attempts(fleet: &mut Fleet, attempts: u32) {
+    let replica = instance_of(0, Mirror);
+    fleet.fake(0, Primary).flapping = Some(FlappingReplica { replica, attempts });
+    fleet.run(Duration::from_secs(1));
+}
+
+fn is_mirror_excluded(fleet: &Fleet) -> bool {
+    fleet.config(0).is_excluded(instance_of(0, Mirror))
+}
+
+#[test]
+fn recover_begins_a_new_count_for_a_flapping_mirror() {
+    let mut fleet = pair_with_lagging_mirror();
     for attempts in [11, 22] {
-        fleet.run(Duration::from_secs(20));
-        assert!(!fleet.config(0).is_excluded(replica));
-        fleet.fake(0, Primary).flapping = Some(FlappingReplica { replica, attempts });
-        fleet.run(Duration::from_secs(1));
-        assert!(fleet.config(0).is_excluded(replica));
+        assert!(!is_mirror_excluded(&fleet));
+        report_attempts(&mut fleet, attempts);
+        assert!(is_mirror_excluded(&fleet));
+
         fleet.done(&RECOVER);
+        fleet.run(Duration::from_secs(20));
     }
     assert_eq!(fleet.history("MTU"), 2);
+}
+
+#[test]
+fn a_new_count_of_the_primary_is_not_reduced_by_the_attempts_before_a_recovery() {
+    let mut fleet = pair_with_lagging_mirror();
+    report_attempts(&mut fleet, 11);
+    fleet.done(&RECOVER);
+    fleet.run(Duration::from_secs(20));
+
+    for attempts in 1..=11 {
+        assert!(!is_mirror_excluded(&fleet), "before attempt {attempts}");
+        report_attempts(&mut fleet, attempts);
+    }
+    assert!(is_mirror_excluded(&fleet));
+}
+
+#[test]
+fn a_flapping_mirror_is_excluded_once_the_catalog_accepts_writes_again() {
+    let mut fleet = pair_with_lagging_mirror();
+    fleet.applies = false;
+    let known = fleet.world.out.len();
+    report_attempts(&mut fleet, 11);
+
+    fleet.world.waiting.clear();
+    for action in fleet.world.out[known..].to_vec() {
+        if let Action::Append { ticket, .. } = action {
+            fleet.world.step(Input::AppendFailed { ticket, text: "the disk is full".to_owned() });
+        }
+    }
+    assert!(!is_mirror_excluded(&fleet));
+
+    fleet.applies = true;
+    fleet.run(Duration::from_secs(1));
+    assert!(is_mirror_excluded(&fleet));
+    assert_eq!(fleet.history("MTU"), 1);
+}
+
+#[test]
+fn a_slow_catalog_records_the_exclusion_of_a_flapping_mirror_once() {
+    let mut fleet = pair_with_lagging_mirror();
+    fleet.applies = false;
+    report_attempts(&mut fleet, 11);
+
+    fleet.applies = true;
+    fleet.run(Duration::from_secs(1));
+    assert!(is_mirror_excluded(&fleet));
+    assert_eq!(fleet.history("MTU"), 1);
 }
 
 /// Recovers a mirror that is down and still counts as in sync.

@@ -20,7 +20,7 @@ use super::{Coordinator, PendingRecord};
 use crate::catalog::tables::{Dbid, truncate_text};
 use crate::catalog::{Change, Ticket};
 
-/// The pause before a change of primary is proposed again after the catalog accepted no change.
+/// The pause before a change of configuration is proposed again, if the catalog has not recorded it.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Coordinator {

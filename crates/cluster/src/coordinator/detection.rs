@@ -448,11 +448,16 @@ impl Detection {
         }
     }
 
-    /// Returns the attempts since the mirror was readmitted. A primary that counts less has begun a
-    /// new count itself.
-    fn new_attempts(&self, flapping: FlappingReplica) -> u32 {
+    /// Returns the attempts since the mirror was readmitted.
+    fn new_attempts(&mut self, flapping: FlappingReplica) -> u32 {
         let forgotten = self.forgotten_attempts.get(&flapping.replica).copied().unwrap_or(0);
-        flapping.attempts.checked_sub(forgotten).unwrap_or(flapping.attempts)
+        if let Some(attempts) = flapping.attempts.checked_sub(forgotten) {
+            return attempts;
+        }
+
+        // The primary has begun a new count, which does not include the forgotten attempts.
+        self.forgotten_attempts.remove(&flapping.replica);
+        flapping.attempts
     }
 
     /// Returns the mirror that, according to the primary, connects again and again. The primary

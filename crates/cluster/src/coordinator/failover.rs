@@ -28,6 +28,7 @@ use outrigger_replica::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::catalog_writes::RETRY_PAUSE;
+use super::change_batches::BatchOrder;
 use super::event::{Action, AlarmKind, Event};
 use super::replica_changes::with_exclusion;
 use super::served_catalog::ServedCatalog;
@@ -188,7 +189,7 @@ impl Coordinator {
     }
 
     /// Excludes a mirror that never catches up, after its primary has removed it from the in-sync
-    /// set (S2).
+    /// set (S2). The change is proposed again if the catalog fails to record it.
     fn drop_mirror(
         &mut self,
         shard: ShardId,
@@ -200,7 +201,7 @@ impl Coordinator {
         if config.is_member(mirror) || config.is_excluded(mirror) {
             return;
         }
-        if !self.primary_changes.propose_exclusion(shard, config.version) {
+        if !self.primary_changes.may_propose_exclusion(shard, &self.batches, self.now) {
             return;
         }
 
@@ -221,7 +222,11 @@ impl Coordinator {
         let reports = self.reports.take_unrecorded(shard);
         let swap = Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };
         let note = Change::Note { dbid: self.catalog.dbid_of(mirror), text };
-        self.submit_changes(vec![swap, note], out);
+
+        // The history must not get an entry for a proposal that fails.
+        let id = self.batches.insert(BatchOrder::Sequential, vec![swap, note], None, String::new());
+        self.primary_changes.exclusion_proposed(shard, id, self.now);
+        self.advance_batch(id, out);
     }
 
     /// S3: proposes a configuration with the next epoch and `to` as primary. No instance learns of

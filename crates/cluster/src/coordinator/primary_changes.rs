@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::ConfigVersion;
 use outrigger_wal::{Epoch, InstanceId, Micros, ShardId};
 
+use super::catalog_writes::RETRY_PAUSE;
+use super::change_batches::ChangeBatches;
 use super::served_catalog::{Revision, ServedCatalog};
 use crate::failover::{Decision, Mirrors, PrimaryChange, SwitchoverAnswer};
 
@@ -26,9 +27,8 @@ pub(super) struct PrimaryChanges {
     pending: BTreeMap<ShardId, PendingChange>,
     /// The time until which no failover is attempted.
     retry_at: BTreeMap<ShardId, Micros>,
-    /// The configuration versions in which the exclusion of a mirror was proposed, because it kept
-    /// reconnecting without catching up.
-    exclusions: BTreeSet<(ShardId, ConfigVersion)>,
+    /// The last proposal to exclude a mirror that kept reconnecting without catching up.
+    exclusions: BTreeMap<ShardId, ProposedExclusion>,
     /// The last evaluated revision of the catalog.
     revision: Option<Revision>,
     /// Whether any shard has a mirror at that revision.
@@ -46,6 +46,13 @@ struct PendingChange {
     change: PrimaryChange,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct ProposedExclusion {
+    /// The batch of changes that carries the proposal.
+    batch: u64,
+    at: Micros,
+}
+
 impl Default for PrimaryChanges {
     fn default() -> Self {
         Self {
@@ -53,7 +60,7 @@ impl Default for PrimaryChanges {
             unsettled: BTreeSet::new(),
             pending: BTreeMap::new(),
             retry_at: BTreeMap::new(),
-            exclusions: BTreeSet::new(),
+            exclusions: BTreeMap::new(),
             revision: None,
             mirrors: Mirrors::Absent,
             rebuilding: BTreeSet::new(),
@@ -194,9 +201,20 @@ impl PrimaryChanges {
         self.retry_at.get(&shard).is_some_and(|until| now < *until)
     }
 
-    /// Records that an exclusion is proposed for this version. Returns false if one already was.
-    pub(super) fn propose_exclusion(&mut self, shard: ShardId, version: ConfigVersion) -> bool {
-        self.exclusions.insert((shard, version))
+    /// Returns whether the catalog has decided the last proposal to exclude a mirror, and the pause
+    /// between two proposals is over.
+    pub(super) fn may_propose_exclusion(
+        &self,
+        shard: ShardId,
+        batches: &ChangeBatches,
+        now: Micros,
+    ) -> bool {
+        let Some(last) = self.exclusions.get(&shard) else { return true };
+        !batches.contains(last.batch) && now.since(last.at) >= RETRY_PAUSE
+    }
+
+    pub(super) fn exclusion_proposed(&mut self, shard: ShardId, batch: u64, now: Micros) {
+        self.exclusions.insert(shard, ProposedExclusion { batch, at: now });
     }
 
     /// Returns when a failover must be tried again.
