@@ -83,8 +83,8 @@ impl FailureKind {
             Self::Denied => "use the certificate of an administrator",
             Self::Agent => "name the coordinator's port, which is 7000 by default",
             Self::Refused | Self::Unreachable => {
-                "check that --cluster FILE or `outrigger context` names your cluster; if it is \
-                 down, `outrigger start` starts it or says why it cannot"
+                "if the cluster is down, run `outrigger start`; otherwise check --cluster or \
+                 `outrigger context`"
             }
         }
     }
@@ -208,15 +208,20 @@ fn no_answer_error(addresses: &str, mut failures: Vec<(Candidate, Failure)>) -> 
     const WHAT: &str = "the request to the coordinator failed";
 
     failures.sort_by_key(|(candidate, failure)| (failure.kind, candidate.index));
-    let Some(((first, first_failure), others)) = failures.split_first() else {
+    let Some((_, first)) = failures.first() else {
         return Error::peer(addresses, WHAT, "no address given", FailureKind::Unreachable.advice());
     };
 
-    let mut causes = first_failure.cause();
+    // A cluster that is down fails in the same way at every address, which is said only once.
+    let (alike, others): (Vec<_>, Vec<_>) =
+        failures.iter().partition(|(_, failure)| failure.cause() == first.cause());
+    let alike: Vec<_> = alike.iter().map(|(candidate, _)| candidate.address.as_str()).collect();
+
+    let mut causes = first.cause();
     for (candidate, failure) in others {
         causes.push_str(&format!("; {}: {}", candidate.address, failure.cause()));
     }
-    Error::peer(&first.address, WHAT, causes, first_failure.kind.advice())
+    Error::peer(alike.join(", "), WHAT, causes, first.kind.advice())
 }
 
 /// Asks the coordinator where the replicas of a shard are.
@@ -263,5 +268,16 @@ mod tests {
         let mut silent = silent.into_std().unwrap();
         let end = std::io::copy(&mut silent, &mut std::io::sink()).unwrap_err();
         assert_eq!(end.kind(), std::io::ErrorKind::WouldBlock);
+    }
+
+    #[tokio::test]
+    async fn a_failure_that_all_addresses_share_is_reported_once() {
+        let cluster = RpcClient::new(None);
+        let nobody = "127.0.0.1:1,127.0.0.2:1";
+        let asked = ask_coordinator(&cluster, nobody, &Request::State, Duration::from_secs(1));
+
+        let error = asked.await.unwrap_err().to_string();
+        assert!(error.starts_with("127.0.0.1:1, 127.0.0.2:1: "), "{error}");
+        assert_eq!(error.matches("refused").count(), 1, "{error}");
     }
 }

@@ -103,8 +103,8 @@ impl Coordinator {
         match ranked.max() {
             Some((_, true, Reverse(best))) => Ok(best),
             Some((_, false, Reverse(best))) => Err(not_ready(format!(
-                "{} has the best log of content {shard}, but is not healthy; repair it, or stop it \
-                 to give up its commits",
+                "{} is the most up-to-date replica of content {shard}, but is not healthy; repair \
+                 it, or stop it to give up its commits",
                 self.catalog.name_of(best)
             ))),
             None => Err(not_ready(format!(

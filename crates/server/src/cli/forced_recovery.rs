@@ -134,7 +134,9 @@ impl Driver<'_> {
     async fn fail(&self, error: ClusterRecoveryError) -> Result<Verdict, Error> {
         // The administrator must see the loss before consenting to it with another option.
         if let ClusterRecoveryError::NeedsConsent(plan) = &error {
-            self.confirm.show(&plan.name, &plan_page(plan), self.client.json)?;
+            let mut page = plan_page(plan);
+            page.line(format!("this plan needs `{}`", plan.consent().unwrap_or_default()));
+            self.confirm.show(&plan.name, &page, self.client.json)?;
         }
 
         let Some(plan) = &self.confirmed_plan else {

@@ -38,10 +38,6 @@ pub(super) fn plan_page(plan: &ForcedRecoveryPlan) -> Page {
     page.line("in each content (shard), the most up-to-date replica becomes the primary");
     add_risks(&mut page, plan, "Contents that may lose commits");
     add_refill(&mut page, plan);
-
-    if let Some(options) = plan.consent() {
-        page.line(format!("this plan needs `{options}`"));
-    }
     page
 }
 

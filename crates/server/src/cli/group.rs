@@ -59,7 +59,7 @@ enum Verb {
         #[arg(long, conflicts_with = "witness")]
         read_replica: bool,
     },
-    /// Go on without a majority that is lost for good: the survivor with the best log takes over
+    /// Go on without a majority that is lost for good: the most up-to-date survivor takes over
     ForcePrimary {
         /// The nodes that are off, and stay off
         #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
@@ -189,5 +189,7 @@ fn describe_generation(NewGeneration { group, primary, absent, .. }: &NewGenerat
     } else {
         format!("a write is lost only if nobody but {} has acknowledged it", absent.join(", "))
     };
-    format!("{primary} has the best log, and is the primary of generation {group}; {loss}")
+    format!(
+        "{primary} is the most up-to-date survivor, and is the primary of generation {group}; {loss}"
+    )
 }

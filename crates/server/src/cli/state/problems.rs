@@ -1,11 +1,16 @@
 //! The tables of WarehousePG's `gpstate -e`, which follow the findings in `outrigger state -e`.
 
+use std::time::Duration;
+
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::{ClusterRunState, DesiredState, ProcessState};
 
 use super::findings::Assessment;
 use super::replicas::{Pair, ReplicaEntry, data_pairs};
 use crate::cli::page::{Cell, Label, Page, Row};
+
+/// The rate of a log that hardly grows gives forecasts of centuries, which are not worth a number.
+const LONGEST_FORECAST: Duration = Duration::from_secs(365 * 86_400);
 
 const SWITCHED: &[Label] = &[
     ("Content", "content"),
@@ -119,13 +124,19 @@ fn row(replica: &ReplicaEntry<'_>, rest: impl IntoIterator<Item = Cell>) -> Row 
 /// Returns the time until the primary stops retaining log for the mirror, at the rate at which the
 /// log grew recently.
 fn slot_time_left(mirror: &ReplicaEntry<'_>) -> Cell {
-    let left = mirror.status.and_then(|status| status.slot_left_ms);
-    left.map_or(Cell::Missing("as long as needed"), |left| Cell::Seconds(left / 1000))
+    let left_millis = mirror.status.and_then(|status| status.slot_left_ms);
+    match left_millis.map(Duration::from_millis) {
+        Some(left) if left <= LONGEST_FORECAST => Cell::Seconds(left.as_secs()),
+        Some(_) => Cell::Missing("more than a year"),
+        None => Cell::Missing("as long as needed"),
+    }
 }
 
 fn down_row(replica: &ReplicaEntry<'_>) -> Row {
     let status = if replica.is_excluded() {
-        format!("Down in configuration until it is recovered ({})", replica.symptom())
+        // Only the process that was excluded can rejoin by itself, and never its successor.
+        let or_rejoins = if replica.has_exited() { "" } else { " or its outage proves short" };
+        format!("Down in configuration until it is recovered{or_rejoins} ({})", replica.symptom())
     } else if !replica.is_marked_up() {
         format!("Down in configuration ({})", replica.symptom())
     } else {

@@ -316,6 +316,11 @@ impl ReplicaEntry<'_> {
         }
     }
 
+    /// Returns whether its agent reports that no process runs.
+    pub(super) fn has_exited(&self) -> bool {
+        self.process().is_some() && self.pid().is_none()
+    }
+
     /// Returns whether its files are being copied from the primary, or have just been.
     pub(super) fn is_rebuilding(&self) -> bool {
         matches!(self.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt))
@@ -331,8 +336,7 @@ impl ReplicaEntry<'_> {
             // The coordinator itself has answered, so it is alive. A standby counts as alive only
             // if it replicates: its agent may have started a process that finds a corrupt log and
             // exits.
-            let has_exited = self.process().is_some() && self.pid().is_none();
-            return self.is_primary() || (!has_exited && self.is_reachable());
+            return self.is_primary() || (!self.has_exited() && self.is_reachable());
         }
 
         self.condition() != InstanceCondition::Dead && self.is_reachable()

@@ -96,6 +96,30 @@ fn silent_addresses_and_remaining_slot_time_are_shown() {
 }
 
 #[test]
+fn a_log_that_hardly_grows_gets_no_forecast_in_centuries() {
+    let mut state = sample_clusters::catching_up();
+    for replica in state.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
+        replica.slot_left_ms = Some(242 * 365 * 86_400_000);
+    }
+
+    let text = problems::page(&state, &assess(&state)).text();
+    assert!(text.contains("more than a year"), "{text}");
+}
+
+#[test]
+fn only_a_replica_that_has_not_exited_is_said_to_return_by_itself() {
+    let status = |state: &ClusterState| {
+        problems_of(state)["downed_segments"][0]["status"].as_str().unwrap().to_owned()
+    };
+    let mut state = sample_clusters::failed_over();
+    assert!(!status(&state).contains("outage"), "{}", status(&state));
+
+    // Nothing is known about the processes of a host that is cut off.
+    sample_clusters::instance(&mut state, 2).process = None;
+    assert!(status(&state).contains("or its outage proves short"), "{}", status(&state));
+}
+
+#[test]
 fn a_replica_catching_up_shows_remaining_bytes_and_is_not_down() {
     let found = problems_of(&sample_clusters::catching_up());
     assert_eq!(found["unsynchronized_pairs"][0]["remaining_bytes"], 4096);

@@ -10,7 +10,7 @@ use outrigger_cluster::internals::admin::{
 
 use super::Finding;
 use super::evidence::Evidence;
-use super::wording::{REPEAT_FORCED_RECOVERY, list, unix_moment};
+use super::wording::{REPEAT_FORCED_RECOVERY, contents, list, unix_moment};
 use crate::cli::state::replicas::{Pair, ReplicaEntry};
 use crate::cli::votes::status_text;
 
@@ -64,7 +64,32 @@ impl Evidence<'_> {
              activate --lost {}`",
             silent.join(",")
         );
-        Some(Finding::new(what, list(silent.iter()), votes.to_string(), next))
+        let effects = self.blocked_changes();
+        Some(Finding {
+            effects,
+            ..Finding::new(what, list(silent.iter()), votes.to_string(), next)
+        })
+    }
+
+    /// Names the shards that have a sound replica, but cannot go on with it. Without a majority,
+    /// the catalog can change only as long as its standby answers.
+    fn blocked_changes(&self) -> Vec<String> {
+        if !self.catalog_pair().is_some_and(Pair::has_dead_member) {
+            return Vec::new();
+        }
+
+        let mut effects =
+            vec!["the catalog cannot change, because its standby is down too".to_owned()];
+        let usable = || self.data_pairs().filter(|pair| pair.is_usable());
+        if let Some(contents) = contents(usable().filter(|pair| pair.has_dead_member())) {
+            effects.push(format!(
+                "writes to {contents} wait, because a dead mirror cannot be marked as down"
+            ));
+        }
+        if let Some(contents) = contents(usable().filter(|pair| pair.is_changing())) {
+            effects.push(format!("no mirror can take over in {contents}"));
+        }
+        effects
     }
 
     /// Reports an agent that cannot cast its vote.

@@ -9,7 +9,7 @@ use outrigger_cluster::internals::admin::{
 use outrigger_cluster::internals::placement::Role;
 use outrigger_cluster::internals::{ArchiveReport, DesiredState, FollowSettings};
 
-use super::sample_clusters::{catching_up, healthy, instance, with_replica};
+use super::sample_clusters::{catching_up, healthy, instance, mark_dead, with_replica};
 use super::{Assessment, View, assess, details};
 use crate::cli::state::tables::CheckedPage;
 
@@ -66,6 +66,33 @@ fn a_lost_host_is_one_finding_with_its_effects() {
         (&*verdict, findings.len()),
         ("Cluster sales is failing: no writes to content 0", 1)
     );
+}
+
+#[test]
+fn a_lost_majority_names_the_contents_that_it_blocks() {
+    let mut state = healthy();
+    state.hosts[1].agent_connected = false;
+    let vote = |host: &str, status| VoteState { host: host.to_owned(), status };
+    state.votes = vec![vote("sdw1", VoteStatus::Voting), vote("sdw2", VoteStatus::Unreachable)];
+    let majority_effects = |state: &ClusterState| {
+        let mut findings = assess(state).findings.into_iter();
+        findings.find(|finding| finding.what.contains("too few agents")).unwrap().effects
+    };
+
+    // While its standby answers, the coordinator needs no votes to change the catalog.
+    for dbid in [3, 4] {
+        mark_dead(&mut state, dbid);
+    }
+    state.shards[2].condition = ShardCondition::Changing;
+    assert_eq!(majority_effects(&state), [""; 0]);
+
+    mark_dead(&mut state, 6);
+    let blocked = [
+        "the catalog cannot change, because its standby is down too",
+        "writes to content 0 wait, because a dead mirror cannot be marked as down",
+        "no mirror can take over in content 1",
+    ];
+    assert_eq!(majority_effects(&state), blocked);
 }
 
 #[test]

@@ -170,7 +170,7 @@ pub(in crate::cli) fn with_replica(
     shard
 }
 
-fn mark_dead(state: &mut ClusterState, dbid: u16) {
+pub(super) fn mark_dead(state: &mut ClusterState, dbid: u16) {
     with_replica(state, dbid, |replica| {
         replica.is_reachable = false;
         replica.lag_bytes = 4096;
