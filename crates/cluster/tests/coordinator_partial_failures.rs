@@ -232,7 +232,8 @@ fn a_flapping_mirror_is_excluded_once_the_catalog_accepts_writes_again() {
     report_attempts(&mut fleet, 11);
 
     fleet.world.waiting.clear();
-    for action in fleet.world.out[known..].to_vec() {
+    let actions = fleet.world.out[known..].to_vec();
+    for action in actions {
         if let Action::Append { ticket, .. } = action {
             fleet.world.step(Input::AppendFailed { ticket, text: "the disk is full".to_owned() });
         }
