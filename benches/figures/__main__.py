@@ -25,7 +25,7 @@ import stream
 from machine import ROOT, Failure, circumstances
 from presentation import picture, table
 
-# Each of these modules has `prepare`, `measure`, `draw`, `details` and `summary`.
+# Each of these modules has `prepare`, `measure`, `details` and `summary`, and `draw` for a picture.
 FIGURES = {"group": group, "log": log, "stream": stream, "failover": failover}
 RESULTS = ROOT / "docs/design/figures"
 PERFORMANCE = ROOT / "docs/design/performance.md"
@@ -111,6 +111,8 @@ def main():
     for page, text in stale.items():
         page.write_text(text)
     for name in names:
+        if not hasattr(FIGURES[name], "draw"):
+            continue
         with picture(RESULTS / f"{name}.svg", results[name]) as figure:
             FIGURES[name].draw(figure, results[name]["cases"])
         print(f"drew {RESULTS / name}.svg")
