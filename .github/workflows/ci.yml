@@ -23,12 +23,14 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { parts: format nightly_matrix lints, cache: lints }
+          - { parts: format nightly_matrix scripts released lints, cache: lints }
           - { parts: build tests portable, cache: tests }
           - { parts: build slow_tests demo, cache: tests }
           - { parts: fuzz, cache: fuzz-smoke }
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # `released` reads the history of its list.
       - uses: Swatinem/rust-cache@v2
         with:
           shared-key: ${{ matrix.cache }}
