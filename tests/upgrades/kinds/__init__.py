@@ -1,0 +1,19 @@
+"""Every kind of stored data, by name."""
+
+from kinds import (
+    clusters,
+    examples,
+    fences,
+    groups,
+    interruptions,
+    logs,
+    postgresql,
+    warehouse,
+)
+
+# The slow ones come first, so that none runs alone at the end.
+MODULES = [clusters, interruptions, warehouse, postgresql, groups, fences, examples, logs]
+ALL = [kind for module in MODULES for kind in module.KINDS]
+KINDS = {kind.name: kind for kind in ALL}
+
+assert len(KINDS) == len({kind.net for kind in ALL}) == len(ALL), "a name or a network is repeated"
