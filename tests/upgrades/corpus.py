@@ -63,9 +63,9 @@ def store_kind(build, previous, logs, name):
     kind = KINDS[name]
 
     def work():
-        with Lab(name, kind.net, build, logs / name) as lab:
-            if kind.continue_from and previous and name in previous.manifest()["kinds"]:
-                expected = kind.continue_from(lab, previous.unpack(name, lab))
+        with Lab(kind.lab_name, kind.net, build, logs / name) as lab:
+            if kind.source:
+                expected = kind.store(lab, previous.unpack(kind.source, lab))
             else:
                 expected = kind.store(lab)
 
@@ -82,7 +82,7 @@ def check_kind(build, logs, job):
     kind = KINDS[name]
 
     def work():
-        with Lab(name, kind.net, build, logs / corpus.commit / name) as lab:
+        with Lab(kind.lab_name, kind.net, build, logs / corpus.commit / name) as lab:
             expected = corpus.unpack(name, lab)
             watch = Watch(lab)
             summary = kind.check(lab, expected)
@@ -92,6 +92,13 @@ def check_kind(build, logs, job):
             return summary, True
 
     return attempt(f"{corpus.commit} {name}", work)
+
+
+def find_obstacle(kind, checkout, previous):
+    """Returns why a release cannot store a kind, or None if it can."""
+    if kind.source and not previous:
+        return "there is no earlier release whose data it could use"
+    return kind.obstacle and kind.obstacle(checkout)
 
 
 def add(options):
@@ -109,7 +116,7 @@ def add(options):
     earlier = releases[: releases.index(commit)] if commit in releases else releases
     previous = Corpus(options.corpora, earlier[-1]) if earlier else None
 
-    obstacles = {name: kind.obstacle and kind.obstacle(checkout) for name, kind in KINDS.items()}
+    obstacles = {name: find_obstacle(kind, checkout, previous) for name, kind in KINDS.items()}
     cannot_store = {name: reason for name, reason in obstacles.items() if reason}
     names = [name for name in KINDS if name not in cannot_store]
 

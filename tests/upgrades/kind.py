@@ -20,6 +20,9 @@ class Kind:
     rebuilt: tuple = ()
     # `obstacle(checkout)` returns why that release cannot store this kind, if it cannot.
     obstacle: Callable | None = None
-    # `continue_from(lab, expected)` takes the place of `store` if the previous release has this
-    # kind, and works on its data.
-    continue_from: Callable | None = None
+    # The kind of the previous release's corpus on whose data `store(lab, expected)` continues.
+    source: str | None = None
+
+    @property
+    def lab_name(self):
+        return self.source or self.name

@@ -16,4 +16,5 @@ MODULES = [clusters, interruptions, warehouse, postgresql, groups, fences, examp
 ALL = [kind for module in MODULES for kind in module.KINDS]
 KINDS = {kind.name: kind for kind in ALL}
 
-assert len(KINDS) == len({kind.net for kind in ALL}) == len(ALL), "a name or a network is repeated"
+assert len(KINDS) == len(ALL), "a name is repeated"
+assert len({it.net for it in ALL}) == len({it.lab_name for it in ALL}), "a network is repeated"

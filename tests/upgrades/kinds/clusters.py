@@ -219,6 +219,28 @@ def check_forced(lab, expected):
     return f"{len(expected['rows'])} rows; the lost host rejoins"
 
 
+def store_copied(lab):
+    """Copies of the machines have become a cluster of their own, at other addresses."""
+    original = Cluster(lab, offset=10).create(2)
+    original.load("a", 300)
+    original.stop()
+
+    cluster = Cluster(lab).describe(2).start_agents(1, 2)
+    cluster.rows = original.rows
+    cluster.run("start", "--new-id", "--cluster", cluster.file, "-a")
+    cluster.run("context", "save", "copy", "--cluster", cluster.file)
+    cluster.healthy().load("b", 100)
+    cluster.stop()
+    return cluster.rows
+
+
+def check_copied(lab, rows):
+    cluster = Cluster(lab).start(1, 2)
+    cluster.rows = dict(rows)
+    cluster.exercise()
+    return f"{len(rows)} rows"
+
+
 def wait_for_rows(site, rows):
     site.rows = dict(rows)
     site.lab.retry("the second site has caught up", site.compare)
@@ -268,5 +290,6 @@ KINDS = [
     Kind("second-site", 21, store_sites, check_sites),
     Kind("cluster-tls", 22, store_tls, check_tls),
     Kind("cluster-killed", 23, store_killed, check_killed),
+    Kind("cluster-copied", 29, store_copied, check_copied),
     Kind("cluster-forced", 24, store_forced, check_forced, rebuilt=(LOST_COORDINATOR,)),
 ]

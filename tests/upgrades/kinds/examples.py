@@ -2,7 +2,7 @@
 
 import json
 
-from expectations import Fault, expect, same, unique_rows, value
+from expectations import Fault, same, unique_rows, value
 from group import find_primary
 from kind import Kind
 from lab import Process
@@ -38,6 +38,14 @@ class Servers:
 
     def primary(self):
         return find_primary(self.lab, self.peers)
+
+    def outgrow_the_log(self, pad):
+        """Calls `pad` with large texts until each node has a snapshot, after 64 MiB or more."""
+        for _ in range(400):
+            if all((self.lab.data / f"{n}/store/snapshot").exists() for n in NODES):
+                return
+            pad("x" * 500_000)
+        raise Fault("some node takes no snapshot")
 
     def leave(self):
         """Stops a mirror, and leaves the other nodes to be killed."""
@@ -147,6 +155,12 @@ def store_accounts(lab):
     accounts = Accounts(lab, {}).create()
     for number in range(20):
         accounts.deposit(f"account{number}", 100 + number)
+
+    def pad(text):
+        transfer = {"Transfer": {"from": text, "to": "nobody", "amount": 1}}
+        same("a transfer", command(accounts, transfer, "Total"), 'Err("no such account")')
+
+    accounts.outgrow_the_log(pad)
     accounts.transfer("account3", "account4", 30)
 
     # This balance does not fit into 64 bits.
@@ -182,22 +196,26 @@ class Queue(Servers):
     def take(self):
         return self.send({"Take": {"lease_ms": self.LEASE_MS, "wait_ms": 0}})
 
+    def finish(self):
+        """Takes the first job, reports it as done, and returns it."""
+        if taken := self.take():
+            same("the job of a lease", self.send({"Done": taken[0]}), taken)
+        return taken and taken[1]
+
     def compare(self):
         """Empties the queue, which alone shows its jobs, and pushes them again."""
         # Today's date decides whether a lease has ended. If so, its job has joined the queue.
+        ended = []
         for lease, job in self.leases:
             reply = self.send({"Done": lease})
             if reply is None:
-                self.ready.append(job)
+                ended.append(job)
             else:
                 same("the job of a lease", reply, [lease, job])
         self.leases.clear()
 
-        found = []
-        while taken := self.take():
-            same("the job of a lease", self.send({"Done": taken[0]}), taken)
-            found.append(taken[1])
-        same("the jobs", found, self.ready)
+        found = list(iter(self.finish, None))
+        same("the jobs", found, self.ready + ended)
 
         self.ready.clear()
         for job in found:
@@ -205,22 +223,34 @@ class Queue(Servers):
 
 
 def store_queue(lab):
+    """A snapshot has jobs and a lease, and the log after it has more of both."""
     queue = Queue(lab).create()
-    for number in range(12):
-        queue.push(f"job{number}")
 
-    done = queue.take()
-    expect(queue.send({"Done": done[0]}), "the job is not under its lease")
-    lease = queue.take()
+    queue.push("leased before the snapshot")
+    leases = [queue.take()]
+    queue.push("first")
+    queue.push("second")
+
+    def pad(text):
+        queue.send({"Push": text})
+        # The padding must pass the other jobs, which stay in the queue for the snapshot.
+        for _ in range(2):
+            queue.send({"Push": queue.finish()})
+        same("the padding", queue.finish(), text)
+
+    queue.outgrow_the_log(pad)
+    for number in range(10):
+        queue.push(f"job{number}")
+    leases.append(queue.take())
 
     queue.leave()
-    return {"ready": queue.ready[2:], "leases": [lease]}
+    return {"ready": queue.ready[2:], "leases": leases}
 
 
 def check_queue(lab, expected):
     queue = Queue(lab, **expected)
     queue.exercise(queue.push, queue.compare)
-    return f"{len(expected['ready'])} jobs in their order, and a lease"
+    return f"{len(expected['ready'])} jobs in their order, and 2 leases"
 
 
 KINDS = [

@@ -41,8 +41,8 @@ def store_fenced(lab):
     return group.contents()
 
 
-def use_fenced(lab, expected):
-    """Runs the previous release's directories, so that they have the files of both releases.
+def store_overlooked(lab, expected):
+    """The old generation runs without node 1, on the directories of the previous release.
 
     This release may itself overlook the fence, as 3212d60e does. Its nodes then elect a primary and
     commit, and later releases must honour the fence all the same.
@@ -52,10 +52,42 @@ def use_fenced(lab, expected):
     lab.until("node 2 is left out or commits", lambda: is_left_out(node) or commits(node))
     old.kill()
 
+    return go_on(lab, expected).contents()
+
+
+def go_on(lab, expected):
     group = Group(lab).adopt(expected).start(1)
     group.compare()
-    group.fill(f"after{len(group.replies)}-", 5)
+    group.fill("c", 5)
+    return group
+
+
+def store_fenced_twice(lab, expected):
+    """Node 2 meets node 1 again, and so may have a fence from each release."""
+    group = go_on(lab, expected).start(2)
+    lab.until("node 2 is left out", lambda: is_left_out(group.nodes[2]))
+    group.nodes.pop(2).stop()
     return group.contents()
+
+
+def store_readmitted(lab, expected):
+    """Nodes 2 and 3 are added again, and the previous release's fence may still be on the disk."""
+    group = go_on(lab, expected)
+    for n in (2, 3):
+        group.start(n).administer("add-node", group.address(n))
+        group.ready()
+
+    group.fill("d", 5)
+    group.compare()
+    return group.contents()
+
+
+def check_readmitted(lab, expected):
+    # Node 3 has a majority only if the vote of node 2 counts.
+    group = Group(lab).adopt(expected).start(2, 3)
+    group.compare()
+    group.start(1).exercise()
+    return f"{len(expected['rows'])} rows; a fence that was lifted stays lifted"
 
 
 def check_fenced(lab, expected):
@@ -74,5 +106,7 @@ def check_fenced(lab, expected):
 
 KINDS = [
     Kind("group-fenced", 10, store_fenced, check_fenced),
-    Kind("group-inherited", 11, store_fenced, check_fenced, continue_from=use_fenced),
+    Kind("fence-overlooked", 10, store_overlooked, check_fenced, source="group-fenced"),
+    Kind("fence-repeated", 10, store_fenced_twice, check_fenced, source="group-fenced"),
+    Kind("fence-lifted", 10, store_readmitted, check_readmitted, source="group-fenced"),
 ]
