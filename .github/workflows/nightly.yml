@@ -84,7 +84,7 @@ jobs:
           save-if: ${{ matrix.build == 'none' }}
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest,cargo-semver-checks
+          tool: cargo-nextest,cargo-semver-checks@0.51.0
       - if: matrix.part == 'postgresql'
         uses: mamba-org/setup-micromamba@v2 # The part installs the newest PostgreSQL with it.
 
