@@ -12,7 +12,7 @@ from kinds import (
 )
 
 # The slow ones come first, so that none runs alone at the end.
-MODULES = [clusters, interruptions, warehouse, postgresql, groups, fences, examples, logs]
+MODULES = [warehouse, clusters, interruptions, postgresql, groups, fences, examples, logs]
 ALL = [kind for module in MODULES for kind in module.KINDS]
 KINDS = {kind.name: kind for kind in ALL}
 

@@ -117,15 +117,23 @@ def add_notes(warehouse, tables, prefix):
 
 
 def add_tables(warehouse, tables):
-    """A new table takes all spellings of a key for one."""
+    """A new table must be distributed like the old ones, or a join would miss rows."""
     for table in ["names", "numbers"]:
         name = f"new_{table}"
         warehouse.create_table(name, TABLES[table])
         warehouse.insert(name, KEYS[table])
-        warehouse.require_refused(name, SPELLINGS[table])
+        warehouse.require_refused(name, KEYS[table])
+        # Each content then refuses exactly the spellings that it has refused in the old table.
+        for key in SPELLINGS[table]:
+            was_refused = value(key) not in tables[table]
+            same(f"whether {name} refuses {key}", warehouse.is_refused(name, key), was_refused)
 
-        stored = str if table == "names" else int
-        tables[name] = {value(key): str(stored(key)) for key in KEYS[table]}
+        tables[name] = dict(tables[table])
+        same(
+            f"a join with {table}",
+            warehouse.table(f"{table} JOIN {name} USING (id, text)"),
+            tables[name],
+        )
 
 
 def check(lab, stored):
@@ -147,7 +155,7 @@ def check(lab, stored):
 
         warehouse.restart()
         check_old_tables(warehouse, tables)
-        warehouse.require_refused("new_names", SPELLINGS["names"])
+        warehouse.require_refused("new_names", repeated_keys("names"))
         warehouse.mark("upgraded")
         warehouse.stop()
 
