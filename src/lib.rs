@@ -51,7 +51,7 @@ pub use outrigger_wal::{ClusterId, Compress};
 
 /// The trait that an [`Engine`]'s store implements, with its snapshots and errors.
 pub mod store {
-    pub use outrigger_node::NodeEntries;
+    pub use outrigger_node::{InMemorySnapshot, NodeEntries};
     #[cfg(feature = "conformance")]
     pub use outrigger_node::{check_engine, check_external};
     pub use outrigger_replica::{

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use outrigger::store::{FingerprintJob, StoreError};
+use outrigger::store::{FingerprintJob, InMemorySnapshot, StoreError};
 use outrigger::{ApplyContext, ExternalStateMachine};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -107,6 +107,11 @@ impl ExternalStateMachine for Queue {
 
     fn verify(&self, dir: &Path) -> Result<(), StoreError> {
         Jobs::load(dir).map(drop)
+    }
+
+    /// The queue's first release kept its jobs in a `StateMachine`.
+    fn convert(&self, snapshot: &mut InMemorySnapshot, dir: &Path) -> Result<(), StoreError> {
+        self.save(snapshot.decode()?, dir)
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {

@@ -74,6 +74,13 @@ impl Layout {
         let shards: Vec<_> = self.shards.iter().flat_map(|shard| shard.to_le_bytes()).collect();
         xxh3_64_with_seed(&map.value, xxh3_64(&shards))
     }
+
+    /// Returns whether a stored [fingerprint](Self::fingerprint) names this layout. A second site
+    /// keeps one in its catalog, so the hash is a format.
+    #[must_use]
+    pub fn has_fingerprint(&self, stored: u64) -> bool {
+        stored == self.fingerprint() || Some(stored) == crate::migration::layout_fingerprint(self)
+    }
 }
 
 /// The commit positions of all shards under one partition map.
@@ -223,6 +230,10 @@ impl Checked for ClusterManifest {
         }
         Ok(())
     }
+
+    fn decode_earlier(plain: &[u8]) -> Option<(u64, Self)> {
+        crate::migration::cluster_manifest(plain)
+    }
 }
 
 impl ClusterManifest {
@@ -271,7 +282,7 @@ impl ClusterManifest {
 
     /// Returns the period of the layout with this fingerprint.
     pub(crate) fn period(&self, layout: u64) -> Result<&Period> {
-        self.periods.iter().rfind(|period| period.layout.fingerprint() == layout).ok_or_else(|| {
+        self.periods.iter().rfind(|period| period.layout.has_fingerprint(layout)).ok_or_else(|| {
             let cause = "the archive lacks the state that this site has; create the site again";
             ArchiveError::NotRestorable(cause.to_owned())
         })

@@ -27,6 +27,12 @@ pub(crate) type Flaw = &'static str;
 pub(crate) trait Checked: Serialize + DeserializeOwned {
     /// Checks the invariants that readers rely on to bound their work.
     fn check(&self) -> std::result::Result<(), Flaw>;
+
+    /// Decodes the document with its revision, if its bytes fit an earlier layout than the current
+    /// one. See [`crate::migration`].
+    fn decode_earlier(_plain: &[u8]) -> Option<(u64, Self)> {
+        None
+    }
 }
 
 /// Encodes a document of at most `max_bytes`.
@@ -59,7 +65,12 @@ pub(crate) fn compress(plain: &[u8]) -> Result<Vec<u8>> {
 /// Decodes a manifest with its revision.
 pub(crate) fn decode_manifest<T: Checked>(name: &str, payload: &[u8]) -> Result<(u64, T)> {
     let plain = decompress(name, payload, MAX_MANIFEST_BYTES)?;
-    let (revision, manifest): (u64, T) = parse(name, &plain)?;
+    let (revision, manifest) = match (parse_exactly(&plain), T::decode_earlier(&plain)) {
+        (Ok(decoded), None) | (Err(_), Some(decoded)) => decoded,
+        (Ok(_), Some(_)) => return Err(unknown_format(name, "fits the layouts of two releases")),
+        (Err(error), None) => return Err(undecodable(name, &error)),
+    };
+
     manifest.check().map_err(|flaw| ArchiveError::corrupt(name, flaw))?;
     Ok((revision, manifest))
 }
@@ -67,13 +78,13 @@ pub(crate) fn decode_manifest<T: Checked>(name: &str, payload: &[u8]) -> Result<
 /// Decodes a list.
 pub(crate) fn decode_index<T: DeserializeOwned>(name: &str, payload: &[u8]) -> Result<T> {
     let plain = decompress(name, payload, MAX_INDEX_BYTES)?;
-    let entries = parse::<u64>(name, &plain)?;
+    let entries: u64 = postcard::from_bytes(&plain).map_err(|error| undecodable(name, &error))?;
     if entries > MAX_INDEX_ENTRIES {
         let cause =
             format!("has too many entries: {entries}, and the limit is {MAX_INDEX_ENTRIES}");
         return Err(ArchiveError::corrupt(name, cause));
     }
-    parse(name, &plain)
+    parse_exactly(&plain).map_err(|error| undecodable(name, &error))
 }
 
 fn decompress(name: &str, payload: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
@@ -84,7 +95,21 @@ fn decompress(name: &str, payload: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
     })
 }
 
-fn parse<T: DeserializeOwned>(name: &str, plain: &[u8]) -> Result<T> {
-    postcard::from_bytes(plain)
-        .map_err(|error| ArchiveError::corrupt(name, format!("cannot be decoded: {error}")))
+/// Decodes a value that takes all of the bytes. Postcard would ignore the rest, and so accept the
+/// beginning of another layout.
+pub(crate) fn parse_exactly<T: DeserializeOwned>(plain: &[u8]) -> postcard::Result<T> {
+    match postcard::take_from_bytes(plain)? {
+        (value, []) => Ok(value),
+        _ => Err(postcard::Error::DeserializeBadEncoding),
+    }
+}
+
+/// The envelope's checksum was right, so these are the bytes that were written. If they counted as
+/// corrupt, a writer would replace them.
+fn undecodable(name: &str, error: &postcard::Error) -> ArchiveError {
+    unknown_format(name, &format!("is intact, but this release cannot decode it ({error})"))
+}
+
+fn unknown_format(name: &str, cause: &str) -> ArchiveError {
+    ArchiveError::UnknownFormat { object: name.to_owned(), cause: cause.to_owned() }
 }

@@ -128,10 +128,8 @@ impl Keys {
         };
         if *version != VERSION {
             let release = if *version > VERSION { "a newer" } else { "an older" };
-            let cause = format!(
-                "{name} was written by {release} release, with format {version}; use that release"
-            );
-            return Err(ArchiveError::Config(cause));
+            let cause = format!("has format {version}, which is that of {release} release");
+            return Err(ArchiveError::UnknownFormat { object: name.to_owned(), cause });
         }
         if *is_encrypted == 0 {
             // A reader with a key rejects unencrypted objects, because otherwise anyone could forge

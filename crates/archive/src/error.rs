@@ -75,6 +75,14 @@ pub enum ArchiveError {
     /// The local store has failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// An object is intact, but has a format that this release does not read.
+    #[error("the archive's object {object} {cause}; use the release that wrote it")]
+    UnknownFormat {
+        /// Its name below the archive's URL.
+        object: String,
+        /// What is known about its format.
+        cause: String,
+    },
 }
 
 impl ArchiveError {

@@ -107,7 +107,6 @@ pub struct FollowStatus {
     /// Archived log that it lacks, in bytes of log space.
     pub lag_bytes: u64,
     /// The interval of the source's uploads, and so of any progress here.
-    #[serde(default)]
     pub source_interval: Duration,
     /// Whether the shard has replayed all row migrations up to the layout that it was told to
     /// follow.

@@ -163,6 +163,8 @@ impl Inventory {
 
         // The manifests above may be older than a point that was created meanwhile.
         cluster.points.retain(|point| before.points.contains(point));
+        crate::migration::split_at_expansions(&mut cluster, &shards);
+
         let mut is_short = false;
         if archive.is_copy() {
             // Likewise, a manifest and its backup copy were read at different times.

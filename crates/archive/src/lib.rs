@@ -39,6 +39,7 @@ mod log_reader;
 #[expect(missing_docs, reason = "internal")]
 mod maintenance;
 mod manifest;
+mod migration;
 mod objects;
 mod options;
 mod owner;
@@ -95,8 +96,8 @@ pub mod internals {
 
     pub mod restore {
         pub use crate::restore::{
-            OpenStore, STAGING_DIR, create_replica, has_begun, into_directory, into_memory,
-            is_staged, stage, unstage,
+            OpenStore, create_replica, has_begun, into_directory, into_memory, is_staged, stage,
+            unstage,
         };
     }
 }

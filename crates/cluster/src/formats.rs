@@ -25,6 +25,7 @@ use crate::daemon::heartbeat_auth::{Direction, HeartbeatKey};
 use crate::daemon::known_addresses::Names;
 use crate::failover::detect::DiskVerdict;
 use crate::failover::heartbeat::DATAGRAM_BYTES;
+use crate::migration::Stored;
 use crate::{admin, small_file};
 
 /// Returns the formats that come from another process.
@@ -101,7 +102,7 @@ fn part_of_response<T: Serialize + DeserializeOwned + 'static>(name: &'static st
     Format::exact(name, samples::<T>, |part| Ok(rpc::encode(part)?), |part| Ok(rpc::decode(part)?))
 }
 
-fn file<T: Serialize + DeserializeOwned + 'static>(name: &'static str) -> Format {
+fn file<T: Serialize + Stored + 'static>(name: &'static str) -> Format {
     Format::exact(
         name,
         samples::<T>,

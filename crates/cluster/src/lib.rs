@@ -29,6 +29,7 @@ mod failover;
 mod forced_recovery;
 #[cfg(feature = "testing")]
 mod formats;
+mod migration;
 #[expect(missing_docs, reason = "internal")]
 mod placement;
 mod service;

@@ -10,14 +10,15 @@ use outrigger_node::{Error, ErrorKind};
 use outrigger_replica::internals::{SlotError, SlotFormat};
 use outrigger_wal::internals::disk::{replace, write_private};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+
+use crate::migration::{self, Stored};
 
 const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
 const CODEC: Codec = Codec { version: 1 };
 
 /// Reads a file that [`save`] wrote. Returns `None` only if it is missing: a default in the place
 /// of an unreadable one could stop the archiving, or let a copied machine join its original.
-pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error> {
+pub(crate) fn load<T: Stored>(path: &Path) -> Result<Option<T>, Error> {
     use io::ErrorKind::{NotADirectory, NotFound};
 
     match std::fs::read(path) {
@@ -43,7 +44,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Result<Bytes, CodecError> {
     Ok(FORMAT.encode(0, &CODEC.encode(value)?))
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, Error> {
+pub(crate) fn decode<T: Stored>(bytes: &Bytes) -> Result<T, Error> {
     let (_, body) = FORMAT.decode(bytes).map_err(|error| match error {
         SlotError::UnknownVersion(_) => of_other_release(error),
         // The file holds none of a replica's data, so this must not cause a rebuild.
@@ -52,7 +53,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, Error> {
     })?;
 
     // The checksum is right, so this is not corruption.
-    CODEC.decode(&body).map_err(of_other_release)
+    migration::decode(CODEC, &body).map_err(of_other_release)
 }
 
 fn of_other_release(cause: impl std::fmt::Display) -> Error {
@@ -62,6 +63,8 @@ fn of_other_release(cause: impl std::fmt::Display) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Stored for u64 {}
 
     #[test]
     fn a_file_with_any_flipped_bit_is_not_taken_for_a_missing_one() {

@@ -151,6 +151,23 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
 }
 
 #[test]
+fn an_incompatible_agent_is_reported_as_such_until_it_connects_again() {
+    let mut fleet = Fleet::mirrored(2, 2);
+    let refusal = |fleet: &mut Fleet| {
+        let mut hosts = fleet.state().hosts.into_iter();
+        hosts.find(|state| state.host.name == "sdw1").unwrap().refusal
+    };
+
+    let host = "sdw1".to_owned();
+    fleet.world.step(Input::AgentConnection { host: host.clone(), connected: false });
+    fleet.world.step(Input::AgentIncompatible { host, cause: "unreadable".to_owned() });
+    assert!(refusal(&mut fleet).unwrap().contains("incompatible"));
+
+    fleet.restore_host("sdw1");
+    assert_eq!(refusal(&mut fleet), None);
+}
+
+#[test]
 fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
     // Two orders are in flight. The agent confirms the first one, and the second is lost.
     let mut fleet = Fleet::mirrored(2, 2);

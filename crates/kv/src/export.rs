@@ -40,9 +40,26 @@ pub fn parse_export_line(line: &str) -> Option<(Bytes, Bytes)> {
     }
 
     let object: Value = serde_json::from_str(line).ok()?;
+
+    // Builds from before 0.1 marked base64 in this way, and it would be stored as text.
+    if ["key_encoding", "value_encoding"].iter().any(|mark| object.get(mark).is_some()) {
+        return None;
+    }
+
     let field = |name: &str| match object.get(format!("{name}_base64")) {
         Some(encoded) => BASE64_STANDARD.decode(encoded.as_str()?).ok().map(Bytes::from),
         None => Some(object.get(name)?.as_str()?.to_owned().into()),
     };
     field("key").zip(field("value"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn base64_under_a_plain_name_is_not_taken_for_text() {
+        let line = r#"{"key":"k","value":"Yf9i","value_encoding":"base64"}"#;
+        assert_eq!(parse_export_line(line), None);
+    }
 }

@@ -9,6 +9,7 @@ mod formats;
 #[path = "../../../fuzz/inputs.rs"]
 mod inputs;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -61,12 +62,20 @@ fn every_format_is_written_as_in_its_fixtures() {
 /// This includes the fixtures of earlier releases, and of variants that have been removed.
 #[test]
 fn every_fixture_can_still_be_read() {
+    let mut formats_by_dir = BTreeMap::<_, Vec<_>>::new();
     for (format, dir) in all_formats() {
+        formats_by_dir.entry(dir).or_default().push(format);
+    }
+
+    for (dir, formats) in formats_by_dir {
         for entry in fs::read_dir(&dir).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
-            if name.split('.').next() == Some(format.name) {
-                read(&format, &fs::read(dir.join(&name)).unwrap().into(), &name);
-            }
+
+            // The other files are only inputs for the fuzzer.
+            let Some((format_name, _)) = name.split_once('.') else { continue };
+            let format = formats.iter().find(|format| format.name == format_name);
+            let format = format.unwrap_or_else(|| panic!("no format reads the fixture {name}"));
+            read(format, &fs::read(dir.join(&name)).unwrap().into(), &name);
         }
     }
 }

@@ -5,7 +5,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_net::CodecError;
 use outrigger_replica::internals::ConfigError;
 use outrigger_replica::internals::generation::LogFilesError;
 use outrigger_replica::{ControlError, ReplicaError, StoreError, VolumeError};
@@ -68,7 +67,8 @@ pub enum ErrorKind {
     /// The operating system has refused something, as when a disk is full. If it lacked a resource,
     /// [`Error::shortage`] says which.
     System,
-    /// A newer release has written the files.
+    /// The files are intact, but this release cannot read them, or it cannot understand a peer. A
+    /// newer release has written them, or a build from before the first release.
     NewerFormat,
     /// The directory does not hold what it should, or its data cannot be used.
     InvalidData,
@@ -248,22 +248,9 @@ impl Error {
     /// A file with two slots cannot be used. `advice` applies if it is corrupt.
     pub fn slots(dir: &Path, error: ConfigError, advice: &str) -> Self {
         match error {
-            ConfigError::Corrupt { .. } | ConfigError::Malformed { .. } if !is_newer(&error) => {
-                Self::at(dir, error).with_advice(advice)
-            }
+            ConfigError::Corrupt { .. } => Self::at(dir, error).with_advice(advice),
             error => Self::at(dir, error),
         }
-    }
-}
-
-/// Returns whether a newer release wrote the file, which is sound then and must stay.
-const fn is_newer(error: &ConfigError) -> bool {
-    match *error {
-        ConfigError::UnknownVersion { .. } => true,
-        ConfigError::Malformed { cause: CodecError::UnknownVersion { found, known }, .. } => {
-            found > known
-        }
-        _ => false,
     }
 }
 
@@ -271,7 +258,9 @@ const fn store_kind(error: &StoreError) -> ErrorKind {
     match error {
         StoreError::DiskFull { .. } | StoreError::RestoreFailed { .. } => ErrorKind::System,
         StoreError::Corrupt { .. } => ErrorKind::CorruptState,
-        StoreError::NewerFormat { .. } | StoreError::NewerState { .. } => ErrorKind::NewerFormat,
+        StoreError::NewerFormat { .. }
+        | StoreError::NewerState { .. }
+        | StoreError::UnknownFormat { .. } => ErrorKind::NewerFormat,
         StoreError::UnreadableSnapshot { .. } => ErrorKind::UnreadableSnapshot,
         _ => ErrorKind::InvalidData,
     }
@@ -347,7 +336,12 @@ impl From<LockError> for Error {
 
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
-        let kind = if is_newer(&error) { ErrorKind::NewerFormat } else { ErrorKind::InvalidData };
+        let kind = match error {
+            ConfigError::UnknownVersion { .. } | ConfigError::Unreadable { .. } => {
+                ErrorKind::NewerFormat
+            }
+            _ => ErrorKind::InvalidData,
+        };
         Self::caused_by(kind, error)
     }
 }

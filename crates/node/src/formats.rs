@@ -4,12 +4,13 @@ use bytes::Bytes;
 use outrigger_replica::internals::format_check::{
     Format, Outcome, Version, in_scratch, numbered, sample,
 };
+use outrigger_replica::internals::layout::{OWNER_MARKER, RELEASE};
 use outrigger_wal::Record;
 use outrigger_wal::internals::disk::write_private;
 
 use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
-use crate::host::ownership::{OWNER_MARKER, read_marker, write_owner_marker};
+use crate::host::ownership::{read_marker, write_owner_marker};
 use crate::parts::{ABORT_BATCH, Assembly, PART_BYTES, split};
 use crate::release::{Release, ReleaseRequest, check_release};
 pub use crate::state_machine::formats::snapshots;
@@ -65,7 +66,7 @@ fn read_parts(parts: &Bytes) -> Outcome<Bytes> {
 
 fn read_release(text: &Bytes) -> Outcome<Bytes> {
     in_scratch(|dir| {
-        write_private(dir.join("release"), text)?;
+        write_private(dir.join(RELEASE), text)?;
         check_release(dir)?;
         Ok(Bytes::new())
     })

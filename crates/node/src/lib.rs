@@ -57,8 +57,8 @@ pub use node_core::{
 pub use outrigger_net::Names;
 pub use settings::ReplicaSettings;
 pub use state_machine::{
-    ApplyContext, CommandEncoding, External, ExternalStateMachine, NodeEntries, OnDisk,
-    OnDiskStateMachine, ReplicatedState, StateMachine, large_map,
+    ApplyContext, CommandEncoding, External, ExternalStateMachine, InMemorySnapshot, NodeEntries,
+    OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine, large_map,
 };
 
 /// What Outrigger's other crates and its tests need. Any release may change it.
@@ -70,8 +70,8 @@ pub mod internals {
     pub use crate::host::data_dir::{create_dir, remove_entry};
     pub use crate::host::generation::primary_history;
     pub use crate::host::ownership::{
-        OWNER_MARKER, Removal, check_available, directory_entries, directory_owner,
-        is_without_data, remove_owned, write_owner_marker,
+        Removal, check_available, directory_entries, directory_owner, is_without_data,
+        remove_owned, write_owner_marker,
     };
     pub use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
     pub use crate::host::set_aside::remove_when_in_sync;

@@ -14,7 +14,8 @@ use std::path::Path;
 
 use outrigger_net::derive_encoding;
 use outrigger_net::internals::rpc::{Call, Service, Services};
-use outrigger_wal::internals::disk::{DirLock, create_private, replace};
+use outrigger_replica::internals::layout::{RELEASE, RELEASE_NEW};
+use outrigger_wal::internals::disk::{create_private, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
@@ -36,8 +37,6 @@ impl Call for ReleaseRequest {
     }
 }
 
-/// The file that names the release which has used a directory last.
-const FILE_NAME: &str = "release";
 /// The version, in a form that `grep` finds in the executable.
 const STAMP: &str = concat!("outrigger release ", env!("CARGO_PKG_VERSION"));
 
@@ -76,7 +75,7 @@ pub fn serve_release(services: Services) -> Services {
 pub fn check_release(dir: &Path) -> Result<(), Error> {
     let own = Release::own().version;
     let last = last_version(dir)
-        .map_err(|cause| Error::file("cannot be read", &dir.join(FILE_NAME), cause))?;
+        .map_err(|cause| Error::file("cannot be read", &dir.join(RELEASE), cause))?;
     let Some(last) = last else { return Ok(()) };
 
     // No release writes another form, so this is damage. It must not prevent the rebuild of a
@@ -97,31 +96,42 @@ pub fn check_release(dir: &Path) -> Result<(), Error> {
     .with_kind(ErrorKind::NewerFormat))
 }
 
-/// Records that this release uses a locked directory. On a full disk, the next start does that.
-pub fn record_release(lock: &DirLock) {
-    let dir = lock.dir();
+/// Records that this release uses a locked directory, so that older ones refuse it. On a full disk,
+/// the next start does that.
+///
+/// Call this only once the directory's files have been understood. If this release refuses them,
+/// the one that wrote them must still be able to open them.
+pub fn record_release(dir: &Path) {
+    if let Err(error) = require_release(dir) {
+        tracing::warn!(%error, "the release cannot be recorded, so a downgrade may not be refused");
+    }
+}
+
+/// As [`record_release`], before a migration whose result an older release would misread.
+///
+/// # Durability
+/// The record is durable when this returns.
+pub(crate) fn require_release(dir: &Path) -> Result<(), Error> {
     let own = Release::own().version;
-    let new = dir.join("release-new");
+    if last_version(dir).ok().flatten().as_ref() == Some(&own) {
+        return Ok(());
+    }
+
+    let new = dir.join(RELEASE_NEW);
     let write = || {
         let mut file = create_private(&new)?;
         writeln!(file, "{own}")?;
         file.sync_all()?;
-        replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
+        replace(&new, &dir.join(RELEASE)).map_err(io::Error::other)
     };
-
-    if last_version(dir).ok().flatten().as_ref() != Some(&own)
-        && let Err(error) = write()
-    {
-        tracing::warn!(%error, dir = %dir.display(), "the release cannot be recorded, so a \
-            downgrade may not be refused; make room on the disk");
-    }
+    write().map_err(|cause| Error::file("cannot be written", &dir.join(RELEASE), cause))
 }
 
 /// Returns the release that last used the directory, if any has.
 fn last_version(dir: &Path) -> io::Result<Option<String>> {
     use io::ErrorKind::{NotADirectory, NotFound};
 
-    match std::fs::read(dir.join(FILE_NAME)) {
+    match std::fs::read(dir.join(RELEASE)) {
         Ok(text) => Ok(Some(String::from_utf8_lossy(&text).trim().to_owned())),
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
         Err(error) => Err(error),

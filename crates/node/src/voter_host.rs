@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
+use outrigger_replica::internals::layout;
 use outrigger_replica::internals::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
 use outrigger_replica::internals::{ConfigError, FileSlots};
 use outrigger_wal::Micros;
@@ -16,7 +17,7 @@ pub struct VoterHost {
 
 /// Returns the storage of the vote in `dir`.
 pub fn vote_slots(dir: &Path) -> Box<FileSlots> {
-    Box::new(FileSlots::new(dir, "voter"))
+    Box::new(FileSlots::new(dir, layout::vote::VOTER))
 }
 
 fn since(started: Instant) -> Micros {

@@ -163,7 +163,10 @@ pub enum ControlError {
     #[error("there is no control file: this is not an initialized instance, or its disk was lost")]
     Missing,
     /// Another release wrote the file.
-    #[error("the control file was written by a newer release, with version {0}; run that release")]
+    #[error(
+        "the control file is intact, but a newer or an older release wrote it, with version {0}; \
+         run that release"
+    )]
     UnknownVersion(u16),
 }
 
@@ -267,7 +270,10 @@ impl ControlFile {
     /// [`ControlError::Corrupt`] or [`ControlError::UnknownVersion`].
     pub fn decode(slot: &Bytes) -> Result<(u64, Self), ControlError> {
         let (generation, body) = FORMAT.decode(slot)?;
-        let control = Self::decode_body(&body).map_err(|_| ControlError::Corrupt("body"))?;
+
+        // The checksum is right, and builds from before 0.1 had other fields under this version.
+        let control =
+            Self::decode_body(&body).map_err(|_| ControlError::UnknownVersion(FORMAT.version))?;
         Ok((generation, control))
     }
 

@@ -72,6 +72,7 @@ mod format_check;
 mod formats;
 mod generation;
 mod if_missing;
+mod layout;
 mod log_recovery;
 mod panic;
 mod rebuild;
@@ -167,6 +168,14 @@ pub mod internals {
             ForcedRecoveryError, ForcedRecoveryRequest, GenerationOutcome, GenerationState,
             HostReport, LogFilesError, Placement, PrimaryHistory, Progress, ReplicaReport, Survey,
             Unavailable, admit_log, admitted_end, fence_log,
+        };
+    }
+
+    pub mod layout {
+        pub use crate::layout::{
+            ARCHIVE_SETTINGS, BOOTSTRAP, CONTROL, Cleanup, ENTRIES, Entry, FOUND_IN_LOG,
+            INIT_MARKER, KEPT_PREFIX, LOG, OWNER_MARKER, REBUILD, REBUILDING, RELEASE, RELEASE_NEW,
+            RESTORE, SET_ASIDE, SNAPSHOT_TAKEN, STORE, VALUE_OWNED, VOTE, vote,
         };
     }
 

@@ -30,7 +30,7 @@ pub enum SlotError {
     #[error("it is corrupt ({0})")]
     Corrupt(&'static str),
     /// The slot is intact, but has this other version.
-    #[error("it was written by a newer release, with version {0}")]
+    #[error("it was written by a newer or an older release, with version {0}")]
     UnknownVersion(u16),
 }
 

@@ -18,7 +18,7 @@ use outrigger_wal::internals::disk::{
     create_private, make_dir, move_to, remove_all, replace, write_private,
 };
 
-pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage, unstage};
+pub use self::new_replica::{create_replica, is_staged, stage, unstage};
 use crate::archive::Archive;
 use crate::document::{MAX_MANIFEST_BYTES, encode};
 use crate::error::{ArchiveError, Result};

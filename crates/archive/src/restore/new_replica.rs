@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use outrigger_replica::internals::layout::RESTORE;
 use outrigger_replica::internals::{
     DataPart, SlotError, SlotFormat, create_seeded_log, seeded_log_start,
 };
@@ -26,9 +27,7 @@ use crate::error::{ArchiveError, Result};
 use crate::inventory::ShardPlan;
 use crate::timeline::Position;
 
-/// The directory of an unfinished restore in a data directory, or on the volume of its store.
-pub const STAGING_DIR: &str = "restore";
-/// The file in that directory that records the end of the restored log once the store is durable.
+/// The file in [`RESTORE`] that records the end of the restored log once the store is durable.
 pub(super) const COMPLETE: &str = "complete";
 const COMPLETE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORE\r\n\x1a\n", version: 1 };
 
@@ -57,8 +56,7 @@ pub fn stage(
 ) -> Result<()> {
     make_dir(data_dir).map_err(ArchiveError::disk)?;
     let mut entries = std::fs::read_dir(data_dir).map_err(ArchiveError::file(data_dir))?.flatten();
-    let is_allowed =
-        |name: &OsStr| name == STAGING_DIR || name == LOCK_NAME || name == "lost+found";
+    let is_allowed = |name: &OsStr| name == RESTORE || name == LOCK_NAME || name == "lost+found";
     if !entries
         .all(|entry| is_allowed(&entry.file_name()) || DataPart::is_preparation(&entry.path()))
     {
@@ -102,7 +100,7 @@ pub fn stage(
 }
 
 fn staging_dir(data_dir: &Path) -> PathBuf {
-    DataPart::store(data_dir).work_dir().join(STAGING_DIR)
+    DataPart::store(data_dir).work_dir().join(RESTORE)
 }
 
 /// Advances a store, closes it, and returns the LSN of its last checkpoint.

@@ -194,7 +194,7 @@ fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
 
     let identity = Identity { segment_bytes: 1 << 20, ..Identity::default() };
     let lock = DirLock::acquire(dir.path()).unwrap();
-    let path = dir.path().join(restore::STAGING_DIR).join("complete");
+    let path = dir.path().join(outrigger_replica::internals::layout::RESTORE).join("complete");
     let sound = std::fs::read(&path).unwrap();
     for at in 0..sound.len() {
         let mut flipped = sound.clone();

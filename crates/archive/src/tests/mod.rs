@@ -8,6 +8,7 @@ mod chunk_names;
 mod forgery;
 mod generations;
 mod health;
+mod migration;
 mod site;
 mod snapshots;
 

@@ -114,7 +114,6 @@ pub struct InstanceState {
     /// The addresses at which it does not answer, although it answers at others: a network failed.
     pub unreachable_addresses: Vec<String>,
     /// The call of its store that fails, while the instance is up.
-    #[serde(default)]
     pub store_fault: Option<StoreFaultSummary>,
     /// Whether it serves in the recorded epoch, and what it has been waiting for during at least
     /// `fts_probe_timeout`. `None` if it is dead or was never heard, and for the replicas of the
@@ -195,7 +194,6 @@ pub struct ReplicaState {
     /// The addresses where it listens.
     pub addresses: Vec<String>,
     /// The addresses that it has announced for its clients, while it is connected.
-    #[serde(default)]
     pub client_addresses: Vec<String>,
     pub role: Role,
     /// Whether commits wait for it.

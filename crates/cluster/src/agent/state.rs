@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_net::derive_encoding;
+use outrigger_net::CodecError;
+use outrigger_net::internals::rpc::{Codec, Encoding};
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,7 @@ pub struct AgentState {
     pub catalog_backup: Option<StoredCatalogBackup>,
 }
 
-derive_encoding!(version 1 => AgentState);
+const CODEC: Codec = Codec { version: 1 };
 
 impl AgentState {
     /// Returns the id of its cluster, in the last generation that it has entered.
@@ -65,5 +66,15 @@ impl AgentState {
     /// Returns whether an instance that is not removed has this data directory.
     pub(super) fn uses_directory(&self, data_dir: &str) -> bool {
         self.specs.values().any(|spec| !spec.is_removed() && spec.data_dir == data_dir)
+    }
+}
+
+impl Encoding for AgentState {
+    fn encode(&self) -> Result<Bytes, CodecError> {
+        CODEC.encode(self)
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        crate::migration::decode(CODEC, bytes)
     }
 }

@@ -17,6 +17,7 @@ use outrigger_net::derive_encoding;
 use outrigger_net::internals::rpc::{Call, Reply, Service};
 use outrigger_node::internals::ReplicaHost;
 use outrigger_replica::internals::RetainReason;
+use outrigger_replica::internals::layout::{ARCHIVE_SETTINGS, LOG};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +25,7 @@ use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
 use crate::agent::LastUpload;
 use crate::small_file::{load, save};
 
-const FILE_NAME: &str = "archive-settings";
-
-/// The contents of [`FILE_NAME`].
+/// The contents of [`ARCHIVE_SETTINGS`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Saved {
     pub(crate) settings: ArchiveSettings,
@@ -90,12 +89,12 @@ pub(crate) struct InstanceArchive {
 impl InstanceArchive {
     /// Returns what the last run has left in a data directory.
     pub(crate) fn saved(dir: &Path) -> Result<Saved, outrigger_node::Error> {
-        Ok(load(&dir.join(FILE_NAME))?.unwrap_or_default())
+        Ok(load(&dir.join(ARCHIVE_SETTINGS))?.unwrap_or_default())
     }
 
     /// Durably resets the settings in the data directory of a stopped instance.
     pub(crate) fn forget_settings(dir: &Path) -> Result<(), outrigger_node::Error> {
-        save(&dir.join(FILE_NAME), &Saved::default())
+        save(&dir.join(ARCHIVE_SETTINGS), &Saved::default())
     }
 
     /// Starts what the saved `settings` ask for.
@@ -105,7 +104,8 @@ impl InstanceArchive {
         marks: Option<Arc<dyn StoredMarks>>,
         settings: ArchiveSettings,
     ) -> Arc<Self> {
-        let service = Self { path: dir.join(FILE_NAME), host, marks, state: Mutex::default() };
+        let service =
+            Self { path: dir.join(ARCHIVE_SETTINGS), host, marks, state: Mutex::default() };
         let mut state = State { settings, ..State::default() };
         service.start_missing(&mut state);
         Arc::new(Self { state: Mutex::new(Some(state)), ..service })
@@ -126,7 +126,7 @@ impl InstanceArchive {
         let Some(archiver) = self.host.archiver() else { return self.host.close() };
 
         let mut closed = Ok(());
-        let status = archiver.finish(&self.path.with_file_name("wal"), max_wait, || {
+        let status = archiver.finish(&self.path.with_file_name(LOG), max_wait, || {
             closed = self.host.close();
             on_closed();
         });

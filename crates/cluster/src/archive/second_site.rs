@@ -32,7 +32,7 @@ impl PartitionMap {
 impl FollowSettings {
     /// Returns whether the followers head for another layout than the site's `own`.
     pub(super) fn is_in_transit(&self, own: &Layout) -> bool {
-        own.map.is_some() && own.fingerprint() != self.source.layout
+        own.map.is_some() && !own.has_fingerprint(self.source.layout)
     }
 
     /// Returns whether [`Self::next_change`] may find a change. It needs the inventory of the

@@ -129,7 +129,6 @@ pub struct ArchiveReport {
     /// Empty until the instances have answered under these settings.
     pub shards: Vec<ShardReport>,
     /// Empty until the first snapshots are complete.
-    #[serde(default)]
     pub verification: VerificationReport,
 }
 

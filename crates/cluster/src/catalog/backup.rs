@@ -84,6 +84,6 @@ impl Encoding for CatalogBackup {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        CODEC.decode_compressed(bytes)
+        crate::migration::decode_compressed(CODEC, bytes)
     }
 }

@@ -92,7 +92,7 @@ impl Catalog {
         let mut inner = Inner::default();
         if let Some(body) = body {
             let (state, applied) = image::decode(&body)
-                .map_err(|cause| ConfigError::Malformed { place: file.location(), cause })?;
+                .map_err(|cause| ConfigError::Unreadable { place: file.location(), cause })?;
             inner = Inner { state, applied, checkpointed: applied, ..inner };
         }
         Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RwLock::new(inner) })
@@ -129,7 +129,7 @@ impl Catalog {
 
         let state = Self::open(Box::new(copy), Rules::all())?.inner.into_inner().state;
         encode_within(state)
-            .map_err(|cause| ConfigError::Malformed { place: slots.location(), cause })
+            .map_err(|cause| ConfigError::Unwritable { place: slots.location(), cause })
     }
 
     /// Collects the outcomes of records with this epoch in their ticket, until they are taken.
@@ -191,8 +191,9 @@ impl Inner {
 }
 
 fn decode(record: &LogRecord) -> Result<Record, StoreError> {
-    Record::decode(&record.body).map_err(|cause| StoreError::Other {
-        cause: format!("cannot apply the catalog's record at {}: {cause}", record.lsn),
+    Record::decode(&record.body).map_err(|cause| StoreError::UnknownFormat {
+        place: format!("the catalog's record at {}", record.lsn),
+        what: cause.to_string(),
     })
 }
 

@@ -176,6 +176,6 @@ impl Encoding for Record {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        CODEC.decode(bytes)
+        crate::migration::decode(CODEC, bytes)
     }
 }

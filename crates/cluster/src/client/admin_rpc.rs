@@ -35,6 +35,10 @@ pub(crate) async fn ask_coordinator_once(
         .map_err(|failure| failure.error)
 }
 
+/// What to do about a process whose messages this program cannot read, or that cannot read ours.
+pub(super) const INCOMPATIBLE_ADVICE: &str =
+    "it runs an incompatible release, so use the program of that release, or upgrade it";
+
 /// A request to one address that has failed.
 struct Failure {
     kind: FailureKind,
@@ -59,7 +63,9 @@ enum FailureKind {
     Denied,
     /// The process is an agent.
     Agent,
-    /// The process refused the request, or its answer cannot be read.
+    /// The process cannot read the request, or its answer cannot be read.
+    Incompatible,
+    /// The process refused the request.
     Refused,
     /// There was no handshake.
     Unreachable,
@@ -70,6 +76,7 @@ impl FailureKind {
         match error {
             RpcError::Refused { reason: RefusalReason::Denied, .. } => Self::Denied,
             RpcError::Refused { reason: RefusalReason::NoSuchService, .. } => Self::Agent,
+            _ if error.is_incompatible() => Self::Incompatible,
             _ => Self::Refused,
         }
     }
@@ -82,6 +89,7 @@ impl FailureKind {
             }
             Self::Denied => "use the certificate of an administrator",
             Self::Agent => "name the coordinator's port, which is 7000 by default",
+            Self::Incompatible => INCOMPATIBLE_ADVICE,
             Self::Refused | Self::Unreachable => {
                 "if the cluster is down, run `outrigger start`; otherwise check --cluster or \
                  `outrigger context`"

@@ -8,7 +8,7 @@ use outrigger_net::internals::agent_id;
 use outrigger_net::internals::rpc::{
     Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget,
 };
-use outrigger_node::Error;
+use outrigger_node::{Error, ErrorKind};
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_replica::internals::voters::Acceptor;
 use outrigger_wal::InstanceId;
@@ -112,5 +112,11 @@ pub async fn ask_agent<C: Call>(
     max_wait: Duration,
 ) -> Result<C::Response, Error> {
     let response = agent.cluster.call(&agent.rpc_target(), request, max_wait).await;
-    response.map_err(|cause| agent.error(cause))
+    response.map_err(|cause| {
+        let error = agent.error(&cause);
+        if !cause.is_incompatible() {
+            return error;
+        }
+        error.with_kind(ErrorKind::NewerFormat).with_advice(super::admin_rpc::INCOMPATIBLE_ADVICE)
+    })
 }

@@ -145,6 +145,19 @@ impl Agents {
         agent.statuses.iter().flatten().map(|(_, status)| status.instance).collect()
     }
 
+    /// Raises an alarm about an agent of an incompatible release. It counts as refusing until it
+    /// connects again.
+    pub(super) fn set_incompatible(&mut self, host: &str, cause: &str, out: &mut Vec<Action>) {
+        let refusal =
+            format!("it runs a release that is incompatible with the coordinator: {cause}");
+        let text = format!("the agent of {host}: {refusal}");
+        out.push(Action::Event(Event::Alarm { kind: AlarmKind::Other, text }));
+
+        let agent = self.hosts.entry(host.to_owned()).or_default();
+        agent.is_refusing = true;
+        agent.last_refusal = Some(refusal);
+    }
+
     /// Records that an agent has accepted the specifications with this number.
     pub(super) fn specs_accepted(&mut self, host: &str, number: u64) {
         let Some(agent) = self.hosts.get_mut(host) else { return };

@@ -55,6 +55,11 @@ pub enum Input {
         host: String,
         connected: bool,
     },
+    /// The connection to an agent was lost, because the two cannot read each other's messages.
+    AgentIncompatible {
+        host: String,
+        cause: String,
+    },
     AgentResponse {
         host: String,
         response: AgentResponse,

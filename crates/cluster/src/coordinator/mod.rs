@@ -374,6 +374,9 @@ impl Coordinator {
             Input::AgentConnection { host, connected } => {
                 self.agent_connection_changed(&host, connected, out)
             }
+            Input::AgentIncompatible { host, cause } => {
+                self.agents.set_incompatible(&host, &cause, out)
+            }
             Input::AgentResponse { host, response } => self.agent_responded(&host, response, out),
             Input::Heartbeat { from, heartbeat } => {
                 self.detection.heard_by_datagram(from);

@@ -39,8 +39,8 @@ impl Meta {
 
     pub(crate) fn decode(value: &[u8], path: &Path) -> Result<Self, StoreError> {
         STORED.decode(value).map_err(|error| match error {
-            CodecError::UnknownVersion { found, known } if found > known => {
-                StoreError::NewerFormat { path: path.to_owned(), found: found.into() }
+            CodecError::UnknownVersion { found, known } => {
+                StoreError::other_version(path, found, known)
             }
             error => corrupt(path, &format!("its metadata cannot be read: {error}")),
         })

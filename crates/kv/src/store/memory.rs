@@ -92,8 +92,8 @@ impl MemoryStore {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
         let file: SnapshotFile = STORED.decode(bytes).map_err(|error| match error {
-            CodecError::UnknownVersion { found, known } if found > known => {
-                StoreError::NewerFormat { path: FILE.into(), found: found.into() }
+            CodecError::UnknownVersion { found, known } => {
+                StoreError::other_version(FILE.as_ref(), found, known)
             }
             error => StoreError::Corrupt { place: FILE.to_owned(), what: error.to_string() },
         })?;

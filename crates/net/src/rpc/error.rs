@@ -88,6 +88,23 @@ impl RpcError {
     pub(super) fn connect(cause: io::Error) -> Self {
         Self::Connect(Arc::new(cause))
     }
+
+    /// Returns whether the server is there, but it and the client cannot read each other's
+    /// messages. Waiting does not help then, because their releases are too far apart.
+    #[must_use]
+    pub const fn is_incompatible(&self) -> bool {
+        use RefusalReason::{NoCommonVersion, UnexpectedMessage, UnknownFeature};
+
+        match self {
+            // It is the client's own request that is too long.
+            Self::Codec(CodecError::TooLong { .. }) => false,
+            Self::Codec(_) => true,
+            Self::Refused { reason, .. } => {
+                matches!(reason, NoCommonVersion | UnknownFeature | UnexpectedMessage)
+            }
+            _ => false,
+        }
+    }
 }
 
 impl From<Error> for RpcError {

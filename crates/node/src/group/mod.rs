@@ -214,6 +214,7 @@ impl<S: ReplicatedState> Node<S> {
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         storage::encoding::settle(&config.data_dir, &files, S::CODEC.encoding)?;
+        storage::migration::move_from_port_zero(&mut config, &files);
 
         let generation_state = files.generation_state.clone();
         let (inbox, messages) = Inbox::new();

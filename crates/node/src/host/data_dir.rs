@@ -7,22 +7,16 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
+use outrigger_replica::internals::layout::{Cleanup, INIT_MARKER, KEPT_PREFIX, OWNER_MARKER};
 use outrigger_replica::internals::{DataPart, create_seeded_log};
 use outrigger_replica::{Identity, Replica};
 use outrigger_wal::internals::disk::{make_dir, remove_all};
 use outrigger_wal::{DiskError, InstanceId, Lsn, RunningHash};
 
-use super::ownership::{self, INIT_MARKER, OWNER_MARKER};
+use super::ownership;
 use super::replica_dir::{ReplicaDir, read_identity};
 use crate::error::Error;
 use crate::process::replica_error;
-
-/// The beginning of the name under which the files of an earlier generation are kept.
-pub(crate) const SET_ASIDE_PREFIX: &str = "set-aside.";
-
-/// Entries that exist before the control file does. Until then they hold nothing that was
-/// acknowledged.
-const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
 
 impl ReplicaDir {
     /// Creates a replica, if the directory is empty or has an unfinished creation of the same
@@ -114,14 +108,15 @@ fn prepare(locked: &ReplicaDir, wanted: InstanceId) -> Result<bool, Error> {
     // What stays when an earlier generation is set aside belongs to the same instance.
     let entries = ownership::directory_entries(dir).map_err(unreadable)?;
     let is_set_aside =
-        |entry: &DirEntry| entry.file_name().to_string_lossy().starts_with(SET_ASIDE_PREFIX);
+        |entry: &DirEntry| entry.file_name().to_string_lossy().starts_with(KEPT_PREFIX);
     let is_successor = ownership::directory_owner(dir) == Some(wanted)
         && entries.iter().any(is_set_aside)
         && (marker_id.is_some() || DataPart::log(dir).is_vacant());
 
     for entry in entries {
         let name = entry.file_name();
-        let unfinished = marker_id.is_some() && PARTIAL_ENTRIES.iter().any(|ours| name == *ours);
+        let is_partial = name.to_str().is_some_and(|name| Cleanup::RepeatedCreation.covers(name));
+        let unfinished = marker_id.is_some() && is_partial;
         if !unfinished && !ownership::is_without_data(&entry) && !is_successor {
             return Err(Error::path(
                 dir,
@@ -140,7 +135,9 @@ fn prepare(locked: &ReplicaDir, wanted: InstanceId) -> Result<bool, Error> {
     for part in DataPart::both(dir) {
         part.clear().map_err(removal_error)?;
     }
-    remove_entry(&dir.join("control-new"))?;
+    for name in Cleanup::RepeatedCreation.after_parts() {
+        remove_entry(&dir.join(name))?;
+    }
     Ok(true)
 }
 

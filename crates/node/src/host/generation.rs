@@ -11,31 +11,19 @@ use outrigger_net::{Role, Tls};
 use outrigger_replica::internals::generation::{
     AdmissionError, GenerationState, PrimaryHistory, ReplicaReport, admit_log, fence_log,
 };
+use outrigger_replica::internals::layout::{Cleanup, KEPT_PREFIX};
 use outrigger_replica::internals::{DataPart, Rules, TransferRequest, TransferResponse};
 use outrigger_replica::{Identity, Replica};
 use outrigger_wal::internals::disk::move_to;
 use outrigger_wal::{ClusterId, InstanceId, Lsn};
 
-use super::data_dir::{SET_ASIDE_PREFIX, create_dir};
+use super::data_dir::create_dir;
 use super::replica_dir::ReplicaDir;
 use crate::error::{Error, ErrorKind};
 use crate::process::replica_error;
-use crate::state_machine::external::markers::SNAPSHOT_TAKEN;
 
 /// How long a primary may take to tell its history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The files of a replica besides its store and log, in the order in which they are set aside.
-// ORDER: those with the identity come last, so that an interrupted move can be repeated.
-const REPLICA_ENTRIES: [&str; 7] = [
-    SNAPSHOT_TAKEN,
-    "rebuilding",
-    "rebuild-new",
-    "control-new",
-    "control-0",
-    "control-1",
-    "rebuild",
-];
 
 /// Asks the primary at `addresses` for its history, on behalf of a stopped replica.
 ///
@@ -127,12 +115,13 @@ impl ReplicaDir {
         let work_dirs = DataPart::work_dirs(dir);
         let mut entries = Vec::new();
         for work_dir in &work_dirs {
-            let names = REPLICA_ENTRIES.iter().filter(|name| work_dir.join(name).exists());
+            let names =
+                Cleanup::NewGeneration.after_parts().filter(|name| work_dir.join(name).exists());
             entries.extend(names.map(|name| (work_dir, name)));
         }
 
         // A disk that is rolled back twice brings the same generation twice.
-        let mut kept = format!("{SET_ASIDE_PREFIX}{generation}");
+        let mut kept = format!("{KEPT_PREFIX}{generation}");
         while parts.iter().any(|part| !part.is_vacant() && part.path_in(&kept).exists())
             || entries.iter().any(|(work_dir, name)| work_dir.join(&kept).join(name).exists())
         {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use outrigger_net::internals::rpc::Services;
 use outrigger_net::{RebuildRisk, TcpOptions};
 use outrigger_replica::internals::DataPart;
+use outrigger_replica::internals::layout::INIT_MARKER;
 use outrigger_replica::{
     BaseBackupNeed, ConfigStore, Identity, PendingCommit, ReadLevel, ReplicaError, StateStore,
     Status, StoreError,
@@ -21,7 +22,7 @@ use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId, WriteMethod};
 use tokio::sync::oneshot;
 
-use super::ownership::{self, INIT_MARKER};
+use super::ownership;
 use super::rebuild::{OpenStore, RebuildOptions};
 use super::replica_dir::read_identity;
 use super::{ReplicaDir, ReplicaHost, ReplicaParts, Unhealthy};
@@ -41,6 +42,10 @@ pub struct MirroredLogOptions {
     /// The id that all replicas of this log share, and no other log has. Make it once with
     /// [`ClusterId::first`] from random bits, and store it with the configuration.
     pub cluster: ClusterId,
+    /// The id in the log's blocks, which counts only when the replica is created. By default it
+    /// follows from `cluster`. A log that early 0.1 created has an id of its own, which a new
+    /// replica needs: take it from [`MirroredLog::log_id`] on any other replica.
+    pub log: Option<LogId>,
     /// The size of the log's segment files in bytes, which must be the same on all replicas. It
     /// counts only when the replica is created. Default 64 MiB.
     pub segment_bytes: u64,
@@ -68,6 +73,7 @@ impl MirroredLogOptions {
             data_dir: data_dir.into(),
             listen: listen.into(),
             cluster,
+            log: None,
             segment_bytes: DEFAULT_SEGMENT_BYTES,
             settings: ReplicaSettings::default(),
             tcp: TcpOptions::default(),
@@ -246,6 +252,12 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     #[must_use]
     pub fn instance(&self) -> InstanceId {
         self.shared.host.replica().instance()
+    }
+
+    /// Returns the id that all replicas of this log have, as in [`MirroredLogOptions::log`].
+    #[must_use]
+    pub fn log_id(&self) -> LogId {
+        self.shared.host.replica().identity().log
     }
 
     /// Returns the address that the replica listens on.
@@ -500,7 +512,7 @@ fn open_directory(
                 None if DataPart::log(dir.path()).is_vacant() => InstanceId(random()?),
                 None => return Err(lost_control_file(dir.path())),
             };
-            let log = LogId(cluster.first_generation().0);
+            let log = options.log.unwrap_or(LogId(cluster.first_generation().0));
             let segment_bytes = options.segment_bytes;
             dir.init(Identity { cluster, shard: ShardId(0), instance, log, segment_bytes })?;
         }

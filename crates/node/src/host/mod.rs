@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use outrigger_net::internals::rpc::{ConnectionHandler, Services};
 use outrigger_net::{TcpOptions, Tls};
+use outrigger_replica::internals::layout;
 use outrigger_replica::internals::{DataPart, Event};
 use outrigger_replica::{
     ClientService, ConfigStore, Identity, Replica, ReplicaError, ReplicaOptions, Role, StateStore,
@@ -92,7 +93,6 @@ impl ReplicaDir {
     pub fn into_replica(mut self, settings: ReplicaSettings) -> Result<LockedReplica, Error> {
         let dir = &self.path().to_owned();
         let identity = self.complete_replica()?;
-        release::record_release(&self.lock);
 
         let [log, store] = DataPart::both(dir);
         let mut probed = vec![dir.to_owned(), log.path()];
@@ -119,7 +119,7 @@ impl LockedReplica {
     /// Returns the directory of the store.
     #[must_use]
     pub fn store_dir(&self) -> PathBuf {
-        self.dir.join("store")
+        self.dir.join(layout::STORE)
     }
 
     /// Returns a share of the directory's lock, for a store that may outlive the replica.
@@ -153,6 +153,10 @@ impl LockedReplica {
     /// The files cannot be used, the port is taken, or no thread is available.
     pub fn open(self, parts: ReplicaParts) -> Result<ReplicaHost, Error> {
         let ReplicaParts { mut options, store, config_store, services, connections } = parts;
+
+        // ORDER: the store has opened, so this release understands the directory.
+        release::record_release(&self.dir);
+
         options.store_corruption = store_check::check_before_open(&self.dir, &*store);
         let Self { dir, lock, settings, probe, .. } = self;
         let tls = options.net.tls.as_ref();

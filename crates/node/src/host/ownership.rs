@@ -11,6 +11,9 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 use outrigger_replica::Replica;
+use outrigger_replica::internals::layout::{
+    CONTROL, Cleanup, FOUND_IN_LOG, INIT_MARKER, LOG, OWNER_MARKER, REBUILDING, RESTORE, SET_ASIDE,
+};
 use outrigger_replica::internals::{DataPart, check_volumes};
 use outrigger_wal::internals::disk::{
     DirLock, LOCK_NAME, PROBE_NAME, create_private, is_log_entry, make_dir, remove_all,
@@ -19,44 +22,14 @@ use outrigger_wal::{Dir, FileId, InstanceId};
 use rustix::fs::CWD;
 
 use crate::error::Error;
-use crate::state_machine::external::markers::{SNAPSHOT_TAKEN, VALUE_OWNED};
 
-/// The directory in which a restore from an archive assembles a replica.
-pub(crate) const RESTORED_DIR: &str = "restore";
-/// Holds the instance id while `--init` is unfinished. The file is durable before the id is sent to
-/// anybody.
-pub(crate) const INIT_MARKER: &str = "newborn";
-/// Holds the instance id for as long as the directory has files of that instance.
-pub const OWNER_MARKER: &str = "owned-by";
 /// The size of the largest marker or lock file.
 const MAX_MARKER_BYTES: u64 = 64;
-/// What an instance keeps in its directory besides `wal/` and `store/`, in the order of removal.
-// ORDER: the proofs come last, so that an interrupted removal can be repeated.
-pub(crate) const ENTRIES: [&str; 18] = [
-    VALUE_OWNED,
-    SNAPSHOT_TAKEN,
-    "rebuilding",
-    "set-aside",
-    RESTORED_DIR,
-    "rebuild-new",
-    "rebuild",
-    "archive-settings.new",
-    "archive-settings",
-    "release-new",
-    "release",
-    PROBE_NAME,
-    "control-new",
-    "control-0",
-    "control-1",
-    LOCK_NAME,
-    INIT_MARKER,
-    OWNER_MARKER,
-];
 
 /// Returns the instance that a directory belongs to, if anything proves that.
 pub fn directory_owner(dir: &Path) -> Option<InstanceId> {
     // Reading a control file opens the log's disk, which is not done in any other directory.
-    let has_control = (0..2).any(|slot| dir.join(FileId::Control(slot).name()).is_file());
+    let has_control = CONTROL.iter().any(|slot| dir.join(slot).is_file());
     if has_control && let Ok(identity) = Replica::read_identity(dir) {
         return Some(identity.instance);
     }
@@ -114,7 +87,7 @@ pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), E
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
     for entry in directory_entries(dir).map_err(unreadable)? {
         let name = entry.file_name();
-        let is_restore = name == RESTORED_DIR && has_restore_begun(&entry.path());
+        let is_restore = name == RESTORE && has_restore_begun(&entry.path());
         let is_being_created = name == INIT_MARKER && owner.is_some();
         if is_being_created || !(is_restore || is_without_data(&entry)) {
             let found = match owner {
@@ -162,7 +135,7 @@ pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> 
         super::set_aside::preserve_kept(dir)?;
         remove_parts(dir).map_err(failed)?;
 
-        for name in ENTRIES {
+        for name in Cleanup::Removal.after_parts() {
             remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
         }
 
@@ -175,7 +148,7 @@ pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> 
 }
 
 fn remove_parts(dir: &Path) -> io::Result<()> {
-    for name in ["rebuilding", "set-aside", RESTORED_DIR] {
+    for name in [REBUILDING, SET_ASIDE, RESTORE] {
         DataPart::remove_work(dir, name).map_err(io::Error::other)?;
     }
 
@@ -221,8 +194,8 @@ fn is_log_file(kind: Dir, name: &OsStr) -> bool {
 /// Moves what the log has not named from `wal/` to `found-in-wal/`, because a rebuild replaces
 /// `wal/` as a whole.
 pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
-    let log = dir.join("wal");
-    let found = dir.join("found-in-wal");
+    let log = dir.join(LOG);
+    let found = dir.join(FOUND_IN_LOG);
 
     // On a volume, only the files of the log are replaced.
     if DataPart::log(dir).is_volume() || !log.is_dir() {

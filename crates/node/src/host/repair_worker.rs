@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_net::internals::rpc::{RpcClient, RpcError, RpcTarget};
 use outrigger_net::{ReplicaInfo, Role, Tls};
+use outrigger_replica::internals::layout;
 use outrigger_replica::internals::{
     ControlFile, RepairError, RepairJob, RetainReason, TransferRequest, UnrepairedRange,
     find_corrupt_ranges,
@@ -424,7 +425,7 @@ pub(crate) async fn repair_offline(
     sources: &[String],
     tls: Option<&Tls>,
 ) -> Result<OfflineRepair, OfflineRepairError> {
-    let mut options = PlainOptions::new(dir.join("wal"));
+    let mut options = PlainOptions::new(dir.join(layout::LOG));
     options.instance_dir = Some(dir.to_owned());
     options.threads = 1;
 

@@ -7,12 +7,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use outrigger_replica::internals::layout::{OWNER_MARKER, STORE};
 use outrigger_replica::{ControlError, Identity, Replica, ReplicaError};
 use outrigger_wal::InstanceId;
 use outrigger_wal::internals::disk::DirLock;
 
 use super::data_dir::create_dir;
-use super::ownership::{self, OWNER_MARKER};
+use super::ownership;
 use crate::error::Error;
 use crate::process::replica_error;
 use crate::release::check_release;
@@ -87,7 +88,7 @@ impl ReplicaDir {
     /// Returns the directory of the store.
     #[must_use]
     pub fn store_dir(&self) -> PathBuf {
-        self.path().join("store")
+        self.path().join(STORE)
     }
 
     /// Records new volumes, and settles interrupted moves of their files. This must happen before

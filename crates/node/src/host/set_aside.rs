@@ -7,25 +7,24 @@
 use std::path::Path;
 use std::time::Duration;
 
+use outrigger_replica::internals::layout::{KEPT_PREFIX, REBUILD, SET_ASIDE};
 use outrigger_replica::internals::{CORRUPTION_MARKER, DataPart};
 use outrigger_replica::{Replica, Status};
-use outrigger_wal::FileId;
 use outrigger_wal::internals::disk::{move_to, write_private};
 
 use crate::error::Error;
 
-const DIRECTORY: &str = "set-aside";
 const MARKER: &str = "until-in-sync";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Marks the old data in a data directory for removal, unless its store was corrupt. The
 /// replacement may be corrupt elsewhere, and that may be found only much later.
 pub(crate) fn keep_until_in_sync(dir: &Path) {
-    if DataPart::store(dir).path_in(DIRECTORY).join(CORRUPTION_MARKER).exists() {
+    if DataPart::store(dir).path_in(SET_ASIDE).join(CORRUPTION_MARKER).exists() {
         return;
     }
 
-    let directory = dir.join(DIRECTORY);
+    let directory = dir.join(SET_ASIDE);
     // The directory is missing if there was no old data.
     if let Err(error) = write_private(directory.join(MARKER), "")
         && directory.exists()
@@ -41,24 +40,24 @@ pub(crate) fn keep_until_in_sync(dir: &Path) {
 /// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds
 /// and removals empty `set-aside/`. During a rebuild, the directory belongs to that rebuild.
 pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
-    let is_rebuilding = dir.join(FileId::Rebuild.name()).exists();
-    if is_rebuilding || dir.join(DIRECTORY).join(MARKER).exists() {
+    let is_rebuilding = dir.join(REBUILD).exists();
+    if is_rebuilding || dir.join(SET_ASIDE).join(MARKER).exists() {
         return Ok(());
     }
 
     let mut work_dirs = DataPart::work_dirs(dir);
     work_dirs.retain(|work_dir| {
-        let kept = work_dir.join(DIRECTORY);
+        let kept = work_dir.join(SET_ASIDE);
         let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
         kept.exists() && !is_empty
     });
 
-    let mut names = (1..u32::MAX).map(|number| format!("{DIRECTORY}.{number}"));
+    let mut names = (1..u32::MAX).map(|number| format!("{KEPT_PREFIX}{number}"));
     let is_free = |name: &String| work_dirs.iter().all(|work_dir| !work_dir.join(name).exists());
     let free = names.find(is_free).unwrap_or_default();
 
     for work_dir in work_dirs {
-        let kept = work_dir.join(DIRECTORY);
+        let kept = work_dir.join(SET_ASIDE);
         move_to(&kept, &work_dir.join(&free)).map_err(|error| {
             Error::file("cannot be renamed", &kept, std::io::Error::other(error))
         })?;
@@ -68,7 +67,7 @@ pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
 
 /// Removes the marked data once the replica is in sync; never returns.
 pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
-    if dir.join(DIRECTORY).join(MARKER).exists() {
+    if dir.join(SET_ASIDE).join(MARKER).exists() {
         let own = replica.identity().instance;
         let is_in_sync = |status: Status| {
             !status.is_lost && status.config.is_some_and(|config| config.is_member(own))
@@ -78,7 +77,7 @@ pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
         }
 
         let dir = dir.to_owned();
-        let removal = tokio::task::spawn_blocking(move || DataPart::remove_work(&dir, DIRECTORY));
+        let removal = tokio::task::spawn_blocking(move || DataPart::remove_work(&dir, SET_ASIDE));
         if let Ok(Err(error)) = removal.await {
             tracing::warn!(
                 %error,

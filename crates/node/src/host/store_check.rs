@@ -21,6 +21,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use outrigger_replica::internals::layout;
 use outrigger_replica::internals::{CORRUPTION_MARKER, ControlFile};
 use outrigger_replica::{Replica, StateStore, Status, StoreCall, StoreError, StoreFault};
 use outrigger_wal::internals::disk::create_private;
@@ -71,7 +72,7 @@ pub(crate) fn is_marked_corrupt(dir: &Path) -> bool {
 }
 
 fn marker_path(dir: &Path) -> PathBuf {
-    dir.join("store").join(CORRUPTION_MARKER)
+    dir.join(layout::STORE).join(CORRUPTION_MARKER)
 }
 
 /// Writes the marker file durably. One that a crash has left empty marks the store all the same.

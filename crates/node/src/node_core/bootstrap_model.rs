@@ -89,8 +89,13 @@ fn decide(at: usize, view: View) -> Decision {
 
     if let Some(bootstrap) = view[at].unwrap().vote {
         let at_own_address = std::slice::from_ref(&me);
-        let findings =
-            Findings { me: &me, others: &others, at_own_address, previous_address: None };
+        let findings = Findings {
+            me: &me,
+            others: &others,
+            at_own_address,
+            previous_address: None,
+            incompatible_peers: &[],
+        };
         let begins = matches!(next_step(&findings), FormationStep::Begin { .. });
         return if begins { Decision::Begin(bootstrap) } else { Decision::Wait };
     }

@@ -30,7 +30,6 @@ pub(super) const APPLIED_NEEDS_PAIR: &str = "the `sync_level` applied allows at 
 pub struct Description {
     pub(super) address: String,
     /// The address from which it has moved, as an administrator has declared.
-    #[serde(default)]
     pub(super) previous_address: Option<String>,
     pub(super) instance: u128,
     /// Tells apart processes that run with copies of one directory.
@@ -38,7 +37,6 @@ pub struct Description {
     /// `None` if the node is empty.
     pub(super) group: Option<u128>,
     pub(super) terms: BootstrapTerms,
-    #[serde(default)]
     pub(super) command_version: u32,
     /// Whether somebody is asking this node to bootstrap a group.
     pub(super) wants_bootstrap: bool,
@@ -55,22 +53,16 @@ pub struct Description {
     /// The address at which the node serves clients.
     pub(super) client_address: Option<String>,
     /// The LSN up to which it has applied commands.
-    #[serde(default)]
     pub(super) applied: Lsn,
     /// Whether its state is stale or outvoted, its log paused, or its store faulty or held up.
-    #[serde(default)]
     pub(super) is_troubled: bool,
     /// Whether its state differed from a primary's, when no majority could say which was right.
-    #[serde(default)]
     pub(super) differs_from_primary: bool,
-    #[serde(default)]
     pub(super) state_hash: Option<StateHash>,
     pub(super) is_replica_open: bool,
     /// Whether its replica is open, and holds all that it has acknowledged.
-    #[serde(default)]
     pub(super) is_intact: bool,
     /// Whether its `sync_level` is applied.
-    #[serde(default)]
     pub(super) waits_for_apply: bool,
     pub(super) generation_state: GenerationState,
     /// Its replica, or why that cannot be used; `None` if it is empty, or is still finding out.
@@ -78,14 +70,11 @@ pub struct Description {
     /// Whether its log has any record, as far as it can tell.
     pub(super) holds_log: bool,
     /// As what it adds itself to a group; `None` if it has not opted in to joins.
-    #[serde(default)]
     pub(super) join: Option<MemberKind>,
     /// Whether it has opted in to joins, and could do the work of a voter.
-    #[serde(default)]
     pub(super) may_vote: bool,
     /// The count of removals in the latest value that it has recorded; `None` unless it holds its
     /// epoch at the voters.
-    #[serde(default)]
     pub(super) removals: Option<u64>,
 }
 
@@ -112,7 +101,6 @@ pub struct BootstrapTerms {
     /// A node that joins later has to agree in this one, too.
     pub segment_bytes: u64,
     /// And in this one.
-    #[serde(default)]
     pub encoding: CommandEncoding,
 }
 
@@ -123,7 +111,6 @@ pub(super) struct VoteState {
     pub(super) has_started: bool,
     /// The value that the vote has accepted last.
     pub(super) accepted: RegisterValue,
-    #[serde(default)]
     pub(super) removals_seen: Option<u64>,
 }
 

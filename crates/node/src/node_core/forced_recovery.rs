@@ -29,6 +29,7 @@ use super::bootstrap::first_voter;
 use super::description::{Description, SHARD, Survey, find_instance, target};
 use super::event::{Request, RequestId, Response};
 use super::generations::FenceRefusal;
+use super::handshake_errors::explain_silence;
 use super::requests::Pending;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
@@ -293,7 +294,7 @@ impl NodeCore {
         // A silent survivor may hold the best log, so no choice is made without it.
         let fenced = self.with_own_description(answers.into_survey());
         if let Some(silent) = plan.survivors.keys().find(|address| !fenced.contains_key(*address)) {
-            return Ok(Next::Retry(format!("{silent} does not answer")));
+            return Ok(Next::Retry(explain_silence(silent, &self.incompatible_peers())));
         }
 
         // Closing a replica may take long, so the attempt lasts for as long as everybody answers.

@@ -20,6 +20,7 @@ use outrigger_replica::internals::voters::{RegisterValue, VoterId, VoterList};
 use outrigger_wal::InstanceId;
 
 use super::description::{Description, Survey};
+use super::handshake_errors::explain_silence;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum FormationStep {
@@ -50,6 +51,7 @@ pub(super) struct Findings<'a> {
     /// The nodes that the others in its group have reached at this node's address.
     pub(super) at_own_address: &'a [Description],
     pub(super) previous_address: Option<&'a str>,
+    pub(super) incompatible_peers: &'a [String],
 }
 
 /// Runs the checks in the order in which the module documentation lists them.
@@ -222,7 +224,7 @@ impl Findings<'_> {
     /// Describes what is at an address where a voter was expected.
     fn explain_absence(&self, address: &str) -> String {
         match self.others.get(address).map(Description::group) {
-            None => format!("{address} does not answer"),
+            None => explain_silence(address, self.incompatible_peers),
             Some(None) => format!("{address} is empty"),
             Some(Some(group)) => format!("{address} is another node, of group {group}"),
         }
@@ -269,7 +271,13 @@ mod tests {
     fn step(me: &Description, others: &Survey) -> FormationStep {
         let reaching = others.values().filter(|node| node.group == me.group);
         let at_own_address: Vec<_> = reaching.map(|_| me.clone()).collect();
-        next_step(&Findings { me, others, at_own_address: &at_own_address, previous_address: None })
+        next_step(&Findings {
+            me,
+            others,
+            at_own_address: &at_own_address,
+            previous_address: None,
+            incompatible_peers: &[],
+        })
     }
 
     fn begin(membership: Membership) -> FormationStep {
@@ -322,7 +330,13 @@ mod tests {
         let others = survey([member("a", 1, true)]);
         let copy = Description { process: 7, ..original.clone() };
         let step_with = |me: &Description, at_own_address: &[Description]| {
-            next_step(&Findings { me, others: &others, at_own_address, previous_address: None })
+            next_step(&Findings {
+                me,
+                others: &others,
+                at_own_address,
+                previous_address: None,
+                incompatible_peers: &[],
+            })
         };
         let refuse = FormationStep::Refuse;
         assert_eq!(step_with(&copy, std::slice::from_ref(&original)), refuse);

@@ -124,6 +124,7 @@ impl NodeCore {
         let report = refusal.map(|(peer, cause)| format!("; {peer} reports that {cause}"));
 
         let step = next_step(&Findings {
+            incompatible_peers: &self.incompatible_peers(),
             me: &me,
             others: &others,
             at_own_address: &Vec::from_iter(at_own_address.into_survey().into_values()),

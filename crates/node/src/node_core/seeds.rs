@@ -212,7 +212,7 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
 fn explain_seeds(me: &Description, others: &Survey) -> String {
     let mut states = Vec::new();
     for seed in me.terms.peers.iter().filter(|seed| **seed != me.address) {
-        let state = if others.contains_key(seed) { "is empty" } else { "does not answer" };
+        let state = if others.contains_key(seed) { "is empty" } else { "gives no usable answer" };
         states.push(format!("{seed} {state}"));
     }
 

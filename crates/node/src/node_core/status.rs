@@ -42,8 +42,9 @@ pub struct NodeStatus {
     /// its primary, or a replica with the commits that its own disk has lost.
     pub waiting: Option<Waiting>,
     /// The peers with which a handshake has failed in the last 10 s and not succeeded since, by
-    /// address. One side rejects the other's secret or certificate, or only one of them uses TLS.
-    /// While the node is `waiting`, that reason begins with these errors.
+    /// address. One side rejects the other's secret or certificate, only one of them uses TLS, or
+    /// their releases cannot understand each other. While the node is `waiting`, that reason begins
+    /// with these errors.
     pub handshake_errors: BTreeMap<String, Error>,
     /// Set if, in the last 10 s, another group has answered at the address of a member, or has
     /// expected a member at this node's address. Either a node has bootstrapped a second group by

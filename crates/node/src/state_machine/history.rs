@@ -43,8 +43,7 @@ pub(super) struct History {
     /// them out, and cannot tell them from the others by reading the log.
     skipped: BTreeSet<u64>,
     /// The encoding of the commands so far, and of the replies in `sessions`; `None` before the
-    /// first command.
-    #[serde(default)]
+    /// first command, and in the snapshots of early 0.1, which had only postcard.
     encoding: Option<CommandEncoding>,
     /// Whether a store on disk has the entry of `encoding`.
     #[serde(skip)]

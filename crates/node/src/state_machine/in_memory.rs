@@ -32,8 +32,8 @@ pub(crate) type MachineStore<S> = SnapshotStore<InMemory<S>>;
 /// The state, as it is encoded into snapshots.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct State<S> {
-    machine: S,
-    history: History,
+    pub(super) machine: S,
+    pub(super) history: History,
 }
 
 pub struct InMemory<S> {

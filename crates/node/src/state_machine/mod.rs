@@ -55,7 +55,7 @@ pub use codec::CommandEncoding;
 pub use context::ApplyContext;
 pub(crate) use driven::DrivenStore;
 pub use encoding::copy_through_snapshot;
-pub use external::{External, ExternalStateMachine};
+pub use external::{External, ExternalStateMachine, InMemorySnapshot};
 #[cfg(feature = "conformance")]
 pub(crate) use file_snapshot::Listing;
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;

@@ -256,7 +256,12 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         file_snapshot::copy_files(from, dir)?;
         let machine = M::open(dir, options)?;
         let entries = machine.node_entries()?;
-        if !entries.is_empty() && mark_of(&entries, from, M::STATE_VERSION)?.is_none() {
+        let is_marked = match mark_of(&entries, from, M::STATE_VERSION) {
+            // An import replaces all entries, so it is the way to keep the rows of such a database.
+            Err(StoreError::UnknownFormat { .. }) => true,
+            mark => mark?.is_some(),
+        };
+        if !entries.is_empty() && !is_marked {
             return Err(StoreError::other(
                 "`node_entries` returns entries of the database that no node has written",
             ));
@@ -386,9 +391,7 @@ pub(super) fn mark_of(
             }),
             mark => Ok(mark),
         },
-        Some(&[found, ..]) if found > VERSION => {
-            Err(StoreError::NewerFormat { path: dir.to_owned(), found: found.into() })
-        }
+        Some(&[found, ..]) => Err(StoreError::other_version(dir, found, VERSION)),
         _ => Ok(None),
     }
 }

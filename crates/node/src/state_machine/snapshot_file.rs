@@ -344,7 +344,7 @@ impl<'a> Reader<'a> {
             return Err(corrupt("it is no snapshot"));
         }
         if version != VERSION {
-            return Err(StoreError::NewerFormat { path: path.to_owned(), found: version.into() });
+            return Err(StoreError::other_version(path, version, VERSION));
         }
 
         checksum.update(&stored);

@@ -126,6 +126,7 @@ impl DualSlotFile {
                     return Err(ConfigError::UnknownVersion {
                         place: file.slots.location(),
                         found,
+                        known: kind.format().version,
                     });
                 }
                 Err(SlotError::Corrupt(what)) => corruption = Some(what),
@@ -167,7 +168,7 @@ impl DualSlotFile {
         let cap = MAX_BYTES - HEAD_BYTES;
         if found > cap {
             let cause = CodecError::TooLong { what: "the value", found, cap };
-            return Err(ConfigError::Malformed { place: self.location(), cause });
+            return Err(ConfigError::Unwritable { place: self.location(), cause });
         }
 
         self.generation = self.generation.saturating_add(1);

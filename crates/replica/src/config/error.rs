@@ -33,19 +33,32 @@ pub enum ConfigError {
         what: &'static str,
     },
     /// Another release wrote the file.
-    #[error("{place}: it was written by a newer release, with version {found}; run that release")]
+    #[error(
+        "{place}: it was written by {} release, with version {found}; run that release",
+        if found > known { "a newer" } else { "an older" }
+    )]
     UnknownVersion {
         /// The file, as messages name it.
         place: String,
         /// The version in the file.
         found: u16,
+        /// The version that this release reads.
+        known: u16,
     },
-    /// The checksum is correct, but the value cannot be decoded.
-    #[error("{place}: its value cannot be decoded: {cause}")]
-    Malformed {
+    /// The checksum is correct, but the value cannot be decoded, so another release wrote it.
+    #[error("{place}: it is intact, but cannot be read: {cause}; run the release that wrote it")]
+    Unreadable {
         /// The two files.
         place: String,
-        /// What is wrong with the bytes.
+        /// What the decoder has found.
+        cause: CodecError,
+    },
+    /// The value exceeds a limit of its format.
+    #[error("{place}: its value cannot be encoded: {cause}")]
+    Unwritable {
+        /// The two files.
+        place: String,
+        /// The limit.
         cause: CodecError,
     },
     /// A voter's file is missing. Its promises are unknown, so it must not vote.

@@ -138,7 +138,7 @@ impl LocalCluster {
         store: Arc<dyn StateStore>,
         clients: ClientService,
     ) -> Result<Replica, ReplicaError> {
-        if !dir.join("control-0").exists() {
+        if !dir.join(crate::layout::CONTROL[0]).exists() {
             let identity = Identity {
                 cluster: self.shared.cluster,
                 shard: self.shared.shard,

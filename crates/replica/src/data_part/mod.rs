@@ -27,9 +27,8 @@ use outrigger_wal::{DiskError, Shortage};
 
 pub(crate) use self::ownership::claim_volumes;
 pub use self::ownership::{VolumeError, check_volumes};
+use crate::layout::{LOG, STORE};
 
-const LOG: &str = "wal";
-const STORE: &str = "store";
 const TRANSIT_DIR: &str = "in-transit";
 
 /// The log or the store of a data directory.

@@ -142,11 +142,11 @@ impl DataPart<'_> {
     }
 
     pub(super) fn record_path(self) -> PathBuf {
-        self.path().with_extension("volume")
+        self.data_dir.join(crate::layout::volume_record(self.name))
     }
 
     pub(super) fn new_record_path(self) -> PathBuf {
-        self.path().with_extension("volume-new")
+        self.data_dir.join(crate::layout::new_volume_record(self.name))
     }
 
     pub(super) fn id_path(self) -> PathBuf {

@@ -27,12 +27,12 @@ pub struct Fence {
 /// A host saves this durably before it answers the request that has changed it.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct GenerationState {
-    generation: ClusterId,
+    pub(super) generation: ClusterId,
     /// The fences since it entered its generation, oldest first. Each of these forced recoveries
     /// may have succeeded on another host.
-    fences: Vec<Fence>,
+    pub(super) fences: Vec<Fence>,
     /// The latest generation that is known to have been started without this host.
-    superseded_by: Option<ClusterId>,
+    pub(super) superseded_by: Option<ClusterId>,
 }
 
 derive_encoding!(version 1 => GenerationState);

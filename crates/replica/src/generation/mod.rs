@@ -33,6 +33,7 @@ mod error;
 mod fenced_log;
 mod forced_recovery;
 mod generation_state;
+mod merge;
 
 pub use admission::{AdmissionError, PrimaryHistory, admit_log, admitted_end};
 pub use error::ForcedRecoveryError;

@@ -78,12 +78,12 @@ pub enum RebuildError {
          start the rebuild again"
     )]
     CorruptStateFile,
-    /// A newer release began the rebuild, and wrote its file with this version.
+    /// Another release began the rebuild, and wrote its file with this version.
     #[error(
-        "the file `rebuild` was written by a newer release, with version {0}; finish the rebuild \
-         with that release"
+        "the file `rebuild` was written by a newer or an older release, with version {0}; finish \
+         the rebuild with that release"
     )]
-    NewerStateFile(u16),
+    UnknownStateFile(u16),
 }
 
 impl From<outrigger_wal::Error> for RebuildError {

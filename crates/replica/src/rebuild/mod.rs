@@ -5,7 +5,7 @@
 //! back, opens the new store, and replaces the old files. After that the replica starts as a mirror
 //! that is not in sync, and streams the rest.
 //!
-//! Guarantees (see `docs/design/recovery.md`):
+//! Guarantees (see `docs/design/repair.md`):
 //! - A partly rebuilt replica never starts.
 //! - The old files are set aside only after the new replica is complete and verified.
 //! - A rebuild that is interrupted at any step can be resumed, and reaches the same result.

@@ -29,13 +29,11 @@ use crate::control::ControlFile;
 use crate::core::OldStore;
 use crate::data_part::{DataPart, VolumeError, claim_volumes, failed, path_exists};
 use crate::if_missing::IfMissing;
+use crate::layout::{CONTROL, REBUILDING, SET_ASIDE};
 use crate::store::{StateStore, StoreError};
 use crate::transfer::ListedFile;
 
-const CONTROL_FILES: [&str; 2] = ["control-0", "control-1"];
-const STAGING: &str = "rebuilding";
 const SUSPENDED_MARKER: &str = "suspended-rebuild";
-const SET_ASIDE: &str = "set-aside";
 
 /// Storage of a rebuild. Each call either succeeds or can be repeated, even after a crash.
 pub trait Staging {
@@ -187,7 +185,7 @@ impl StagingDir {
     /// Returns the operating system's error.
     pub fn suspend(dir: &Path) -> std::io::Result<()> {
         let state = dir.join(FileId::Rebuild.name());
-        let staging = dir.join(STAGING);
+        let staging = dir.join(REBUILDING);
         if !is_directory(&staging) {
             return remove_all(&state).map_err(std::io::Error::other);
         }
@@ -200,7 +198,7 @@ impl StagingDir {
     /// Returns whether `dir` has files of a [suspended](Self::suspend) rebuild.
     #[must_use]
     pub fn is_suspended(dir: &Path) -> bool {
-        let staging = dir.join(STAGING);
+        let staging = dir.join(REBUILDING);
         is_directory(&staging)
             && path_exists(&staging.join(SUSPENDED_MARKER))
             && !path_exists(&dir.join(FileId::Rebuild.name()))
@@ -216,10 +214,10 @@ impl StagingDir {
         }
 
         for work_dir in DataPart::work_dirs(dir).iter().filter(|work_dir| *work_dir != dir) {
-            remove_all(&work_dir.join(STAGING)).map_err(std::io::Error::other)?;
+            remove_all(&work_dir.join(REBUILDING)).map_err(std::io::Error::other)?;
         }
 
-        let staging = dir.join(STAGING);
+        let staging = dir.join(REBUILDING);
         for entry in std::fs::read_dir(&staging)? {
             let entry = entry?;
             if entry.file_name() != SUSPENDED_MARKER {
@@ -234,7 +232,7 @@ impl StagingDir {
 
 /// Opens the staging directory, and creates what is missing of it.
 fn open_staging(dir: &Path) -> Result<PlainDisk, DiskError> {
-    let staging = dir.join(STAGING);
+    let staging = dir.join(REBUILDING);
     make_dir(&staging)?;
 
     for part in DataPart::both(dir) {
@@ -242,12 +240,12 @@ fn open_staging(dir: &Path) -> Result<PlainDisk, DiskError> {
             remove_all(&stranded)?;
         }
     }
-    open_disk(&staging, &DataPart::log(dir).path_in(STAGING), IfMissing::Create)
+    open_disk(&staging, &DataPart::log(dir).path_in(REBUILDING), IfMissing::Create)
 }
 
 /// Returns what was staged for a part before it became a volume, and cannot be renamed into it.
 fn stranded_files(dir: &Path, part: DataPart<'_>) -> Option<PathBuf> {
-    let path = dir.join(STAGING).join(part.path().file_name()?);
+    let path = dir.join(REBUILDING).join(part.path().file_name()?);
     (part.is_volume() && path_exists(&path)).then_some(path)
 }
 
@@ -295,16 +293,16 @@ impl Staging for StagingDir {
     }
 
     fn reset(&mut self) -> Result<(), DiskError> {
-        let staging = self.dir.join(STAGING);
+        let staging = self.dir.join(REBUILDING);
         let [log, store] = DataPart::both(&self.dir);
-        if is_directory(&staging) && is_directory(&store.path_in(STAGING)) {
+        if is_directory(&staging) && is_directory(&store.path_in(REBUILDING)) {
             remove_all(&staging.join(SUSPENDED_MARKER))?;
-            for name in CONTROL_FILES {
+            for name in CONTROL {
                 remove_all(&staging.join(name))?;
             }
-            remove_all(&log.path_in(STAGING))?;
+            remove_all(&log.path_in(REBUILDING))?;
         } else {
-            DataPart::remove_work(&self.dir, STAGING)?;
+            DataPart::remove_work(&self.dir, REBUILDING)?;
         }
 
         DataPart::remove_work(&self.dir, SET_ASIDE)?;
@@ -314,11 +312,11 @@ impl Staging for StagingDir {
 
     fn stage_files(&mut self, files: &[ListedFile]) -> Result<Box<dyn StagedFiles>, StoreError> {
         let store = DataPart::store(&self.dir);
-        Ok(Box::new(StoreDir::new(store.path_in(STAGING), store.path(), files)?))
+        Ok(Box::new(StoreDir::new(store.path_in(REBUILDING), store.path(), files)?))
     }
 
     fn open_staged_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
-        (self.open_store)(&DataPart::store(&self.dir).path_in(STAGING))
+        (self.open_store)(&DataPart::store(&self.dir).path_in(REBUILDING))
     }
 
     fn room(&mut self) -> Option<Room> {
@@ -326,7 +324,7 @@ impl Staging for StagingDir {
         let has_begun = path_exists(&self.dir.join(FileId::Rebuild.name()));
         let reusable = |part: DataPart<'_>| {
             let aside = if has_begun { 0 } else { disk_usage(&part.path_in(SET_ASIDE)) };
-            disk_usage(&part.path_in(STAGING)).saturating_add(aside)
+            disk_usage(&part.path_in(REBUILDING)).saturating_add(aside)
         };
         let room =
             |part: DataPart<'_>| Some(free_bytes(&part.work_dir())?.saturating_add(reusable(part)));
@@ -344,8 +342,8 @@ impl Staging for StagingDir {
         make_dir(&aside)?;
 
         // ORDER: each old file or part moves aside first, so that nothing is ever overwritten.
-        for name in CONTROL_FILES {
-            let new = self.dir.join(STAGING).join(name);
+        for name in CONTROL {
+            let new = self.dir.join(REBUILDING).join(name);
             let installed = self.dir.join(name);
             if !path_exists(&new) {
                 continue;
@@ -361,7 +359,7 @@ impl Staging for StagingDir {
 
         for part in DataPart::both(&self.dir) {
             // A new part that is merely out of sight must not count as installed.
-            let new = part.path_in(STAGING);
+            let new = part.path_in(REBUILDING);
             part.check_attached()?;
             if let Some(stranded) = stranded_files(&self.dir, part) {
                 let cause = format!("it is not on its volume; move it to {}", new.display());
@@ -383,7 +381,7 @@ impl Staging for StagingDir {
     }
 
     fn clean_up(&mut self, keep_old: bool) -> Result<(), DiskError> {
-        DataPart::remove_work(&self.dir, STAGING)?;
+        DataPart::remove_work(&self.dir, REBUILDING)?;
         if keep_old { Ok(()) } else { DataPart::remove_work(&self.dir, SET_ASIDE) }
     }
 }

@@ -97,7 +97,7 @@ impl RebuildState {
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, RebuildError> {
         let (_, body) = FORMAT.decode(bytes).map_err(|error| match error {
-            SlotError::UnknownVersion(found) => RebuildError::NewerStateFile(found),
+            SlotError::UnknownVersion(found) => RebuildError::UnknownStateFile(found),
             SlotError::Corrupt(_) => RebuildError::CorruptStateFile,
         })?;
         Self::decode_body(&mut FieldReader::new(&body)).map_err(|_| RebuildError::CorruptStateFile)

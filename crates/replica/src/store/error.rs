@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use outrigger_net::CodecError;
 use outrigger_wal::{DiskError, Lsn, Shortage};
 
 use crate::panic::{Panic, catch_panic};
@@ -156,9 +157,30 @@ pub enum StoreError {
         /// Message that says what failed, where and why.
         cause: String,
     },
+    /// Data is intact, but has a format that this release does not read. Unlike [`Self::Corrupt`],
+    /// this never causes a rebuild.
+    #[error("{place} is intact, but cannot be read: {what}; run the release that wrote it")]
+    UnknownFormat {
+        /// The file, directory or record.
+        place: String,
+        /// What is known about its format.
+        what: String,
+    },
 }
 
 impl StoreError {
+    /// Returns the error for data whose format version is not the `known` one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn other_version(path: &Path, found: u8, known: u8) -> Self {
+        if found > known {
+            return Self::NewerFormat { path: path.to_owned(), found: found.into() };
+        }
+
+        let what = CodecError::UnknownVersion { found, known }.to_string();
+        Self::UnknownFormat { place: path.display().to_string(), what }
+    }
+
     /// Wraps the error of a storage that the engine does not know.
     ///
     /// Only the message is kept. It is formatted with `{:#}`, so that an error of `anyhow` or

@@ -301,7 +301,7 @@ pub struct ReplicaSummary {
     /// The applied LSN of the store.
     pub applied: Lsn,
     /// On a primary, how the latest member caught up.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_join: Option<Join>,
 }
 

@@ -30,7 +30,7 @@ pub struct Acceptor {
     promised: Epoch,
     accepted: RegisterValue,
     commit: DurableMark,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     removals_seen: Option<u64>,
 }
 

@@ -55,8 +55,8 @@ impl VoterFile {
         let Some(body) = body else {
             return Err(ConfigError::VoterLost { place: file.location() });
         };
-        let malformed = |cause| ConfigError::Malformed { place: file.location(), cause };
-        let acceptor = Acceptor::decode(&body).map_err(malformed)?;
+        let unreadable = |cause| ConfigError::Unreadable { place: file.location(), cause };
+        let acceptor = Acceptor::decode(&body).map_err(unreadable)?;
         Ok(Self { acceptor, file, rules, saves: 0 })
     }
 
@@ -143,6 +143,6 @@ impl VoterFile {
 fn save(file: &mut DualSlotFile, acceptor: &Acceptor) -> Result<(), ConfigError> {
     let body = acceptor
         .encode()
-        .map_err(|cause| ConfigError::Malformed { place: file.location(), cause })?;
+        .map_err(|cause| ConfigError::Unwritable { place: file.location(), cause })?;
     file.save(&body)
 }

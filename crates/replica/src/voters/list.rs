@@ -35,7 +35,7 @@ pub struct VoterList {
     /// The voters before a pending change; empty if none is pending.
     previous: Voters,
     /// Only a group notes any. The box keeps the many messages that hold a list small.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     removals: Option<Box<Removals>>,
 }
 

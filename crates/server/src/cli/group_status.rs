@@ -135,6 +135,9 @@ fn problem(
     let is_out_of_sync = state.newest.replicas.get(address) == Some(&Some(false));
 
     match report {
+        Err(cause) if cause.is_incompatible() => {
+            Some(format!("runs a release that is incompatible with this program: {cause}"))
+        }
         Err(cause) if state.newest.group().is_none() => {
             Some(format!("does not answer: {cause}; a bootstrap needs every peer, so start it"))
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use outrigger_cluster::internals::{is_child_of_agent, run_rebuild};
 use outrigger_node::internals::{RebuildOptions, RebuildProgress};
+use outrigger_replica::internals::layout::LOG;
 use serde::Serialize;
 
 use super::Timeouts;
@@ -63,7 +64,7 @@ impl Rebuild {
 
         let dir = &config.data_dir;
         // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
-        if !self.keep_old && !is_child_of_agent() && dir.join("wal").exists() {
+        if !self.keep_old && !is_child_of_agent() && dir.join(LOG).exists() {
             self.confirm_replacement(dir)?;
         }
 

@@ -68,6 +68,15 @@ pub enum Dir {
     Instance,
 }
 
+/// The names of the two [`FileId::Control`] files.
+pub const CONTROL_NAMES: [&str; 2] = ["control-0", "control-1"];
+/// The name of [`FileId::ControlNew`].
+pub const CONTROL_NEW_NAME: &str = "control-new";
+/// The name of [`FileId::Rebuild`].
+pub const REBUILD_NAME: &str = "rebuild";
+/// The name of [`FileId::RebuildNew`].
+pub const REBUILD_NEW_NAME: &str = "rebuild-new";
+
 /// File of one instance; determines the file's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileId {
@@ -128,9 +137,9 @@ impl FileId {
             Self::CleanMark => "clean".to_owned(),
             Self::Saved(at, n) => format!("{:016x}-{n:04x}.cut", at.0),
             Self::Control(slot) => format!("control-{slot}"),
-            Self::ControlNew => "control-new".to_owned(),
-            Self::Rebuild => "rebuild".to_owned(),
-            Self::RebuildNew => "rebuild-new".to_owned(),
+            Self::ControlNew => CONTROL_NEW_NAME.to_owned(),
+            Self::Rebuild => REBUILD_NAME.to_owned(),
+            Self::RebuildNew => REBUILD_NEW_NAME.to_owned(),
         }
     }
 
@@ -156,11 +165,11 @@ impl FileId {
                 Self::Saved(Lsn(hex(at)?), hex32(serial)?)
             }
             Dir::Instance => match name {
-                "control-0" => Self::Control(0),
-                "control-1" => Self::Control(1),
-                "control-new" => Self::ControlNew,
-                "rebuild" => Self::Rebuild,
-                "rebuild-new" => Self::RebuildNew,
+                _ if name == CONTROL_NAMES[0] => Self::Control(0),
+                _ if name == CONTROL_NAMES[1] => Self::Control(1),
+                CONTROL_NEW_NAME => Self::ControlNew,
+                REBUILD_NAME => Self::Rebuild,
+                REBUILD_NEW_NAME => Self::RebuildNew,
                 _ => return None,
             },
         };

@@ -154,7 +154,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    use outrigger_node::internals::{OWNER_MARKER, write_owner_marker};
+    use outrigger_node::internals::write_owner_marker;
+    use outrigger_replica::internals::layout::OWNER_MARKER;
 
     use super::*;
 

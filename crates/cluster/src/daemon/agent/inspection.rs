@@ -12,6 +12,7 @@ use std::path::Path;
 use outrigger_node::internals::{ReplicaDir, directory_entries, is_without_data};
 use outrigger_node::{Error, ErrorKind};
 use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::layout;
 use outrigger_replica::internals::{ControlFile, DataPart, check_volumes};
 use outrigger_replica::{Identity, Replica};
 use outrigger_wal::internals::PAGE_BYTES;
@@ -189,7 +190,7 @@ fn log_end(dir: &Path, control: &ControlFile) -> Option<DurableMark> {
 fn read_block(dir: &Path, identity: Identity, at: Lsn) -> io::Result<Option<Block>> {
     let segment = at.0.checked_div(identity.segment_bytes).ok_or(io::ErrorKind::InvalidData)?;
     let offset = at.0 % identity.segment_bytes;
-    let mut file = File::open(dir.join("wal").join(FileId::Segment(segment).name()))?;
+    let mut file = File::open(dir.join(layout::LOG).join(FileId::Segment(segment).name()))?;
 
     // Only the block's header, in its first page, says how long the block is.
     let first_page = read_at(&mut file, offset, PAGE_BYTES)?;

@@ -122,7 +122,6 @@ fn lock_directory(dir: &Path) -> Result<DirLock, Error> {
     // A newer release may have used the directory since the first check, which had no lock.
     let lock = DirLock::acquire(dir)?;
     check_release(dir)?;
-    record_release(&lock);
     Ok(lock)
 }
 
@@ -210,6 +209,10 @@ impl AgentLoop {
         let children = ChildProcesses::new(config, die_with_agent, events.clone());
         let voter = AgentVoter::open(dir);
         let mut machine = Machine::open(dir, &config.listen, &state, certificates.client())?;
+
+        // ORDER: this release has understood the files, and has not changed them yet.
+        record_release(dir);
+
         state.coordinator_epoch = inspection::followed_epoch(&state);
         let logs = LogLimiter::start(dir.join(INSTANCES_DIR))?;
 

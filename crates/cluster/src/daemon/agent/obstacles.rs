@@ -9,6 +9,7 @@ use std::path::Path;
 
 use outrigger_node::Error;
 use outrigger_replica::internals::DataPart;
+use outrigger_replica::internals::layout::{CONTROL, LOG, STORE};
 use outrigger_wal::internals::disk::is_volume_entry;
 use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 
@@ -22,7 +23,7 @@ const TAIL_BYTES: u64 = 8 << 10;
 /// Returns an obstacle in a data directory, as an error that says what to correct.
 pub(super) fn find(dir: &Path) -> Option<Error> {
     // Other entries, such as `lost+found`, need not belong to the instance.
-    let parts = ["control-0", "control-1", "wal", "store"].map(|part| dir.join(part));
+    let parts = [CONTROL[0], CONTROL[1], LOG, STORE].map(|part| dir.join(part));
     inaccessible(dir)
         .or_else(|| parts.iter().find_map(|part| find_inaccessible(part)))
         .or_else(|| full_disk(dir))

@@ -25,7 +25,7 @@ impl StateFile {
         let (file, body) = DualSlotFile::open(slots, FileKind::Agent)?;
         let state = match body {
             Some(body) => AgentState::decode(&body)
-                .map_err(|cause| ConfigError::Malformed { place: file.location(), cause })?,
+                .map_err(|cause| ConfigError::Unreadable { place: file.location(), cause })?,
             None => AgentState::default(),
         };
         Ok((Self(file), state))
@@ -39,7 +39,7 @@ impl StateFile {
     fn write(&mut self, state: &AgentState) -> Result<(), ConfigError> {
         let body = state
             .encode()
-            .map_err(|cause| ConfigError::Malformed { place: self.location(), cause })?;
+            .map_err(|cause| ConfigError::Unwritable { place: self.location(), cause })?;
         self.0.save(&body)
     }
 

@@ -123,24 +123,45 @@ struct ConnectionTask {
 
 impl ConnectionTask {
     async fn run(self, mut requests: UnboundedReceiver<AgentRequest>, mut lines: Receiver<String>) {
+        let mut was_incompatible = false;
         loop {
-            match self.agent.connect().await {
-                Ok(connection) => self.serve(&connection, &mut requests, &mut lines).await,
+            let error = match self.connect(was_incompatible).await {
+                Ok(connection) => {
+                    was_incompatible = false;
+                    self.serve(&connection, &mut requests, &mut lines).await
+                }
                 Err(error) => {
                     tracing::debug!(host = %self.host, why = %error, "an agent cannot be reached");
+                    error
                 }
+            };
+
+            if error.is_incompatible() && !was_incompatible {
+                let host = self.host.clone();
+                self.events.send_input(Input::AgentIncompatible { host, cause: error.to_string() });
+                was_incompatible = true;
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Uses a connection until it fails.
+    async fn connect(&self, was_incompatible: bool) -> Result<RpcConnection, RpcError> {
+        let connection = self.agent.connect().await?;
+
+        // The handshake succeeds with such an agent, which would count as connected again.
+        if was_incompatible {
+            call(&connection, AgentRequest::Watch { known_revision: None }).await?;
+        }
+        Ok(connection)
+    }
+
+    /// Uses a connection until it fails, and returns the cause.
     async fn serve(
         &self,
         connection: &RpcConnection,
         requests: &mut UnboundedReceiver<AgentRequest>,
         lines: &mut Receiver<String>,
-    ) {
+    ) -> RpcError {
         // Requests that were meant for an earlier connection are discarded, because the coordinator
         // repeats them.
         while requests.try_recv().is_ok() {}
@@ -156,6 +177,7 @@ impl ConnectionTask {
             "lost the connection to an agent; reconnecting"
         );
         self.report_connection(false);
+        error
     }
 
     /// Keeps one request waiting for the next change of the agent's status.

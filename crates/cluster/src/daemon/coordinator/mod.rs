@@ -38,6 +38,7 @@ use outrigger_node::internals::{
 use outrigger_node::{Certificates, Error, ProcessKind};
 use outrigger_replica::Replica;
 use outrigger_replica::internals::FileSlots;
+use outrigger_replica::internals::layout::STORE;
 
 use self::event_loop::EventLoop;
 use self::event_queue::EventQueue;
@@ -49,9 +50,6 @@ use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
 use crate::daemon::{StartMode, known_addresses, own_directory};
 use crate::service::application::{OnListening, StartRouter};
-
-/// Directory below the data directory with the catalog's checkpoints and the register.
-const STORE_DIR: &str = "store";
 
 /// Time between two checks whether a standby has to write a checkpoint.
 const REVISION_INTERVAL: Duration = Duration::from_millis(100);
@@ -165,15 +163,15 @@ async fn checkpoint_revisions(replica: &Replica, catalog: &Arc<Catalog>) -> Infa
 fn create(config: &InstanceConfig) -> Result<(), Error> {
     own_directory::set_other_generation_aside(&config.data_dir, config.identity)?;
     ReplicaDir::lock_or_create(&config.data_dir)?.init(config.identity)?;
-    create_dir(&config.data_dir.join(STORE_DIR))
+    create_dir(&config.data_dir.join(STORE))
 }
 
 /// Returns the file that names the cluster from which the catalog in `dir` was copied.
 pub(crate) fn copied_from_path(dir: &Path) -> PathBuf {
-    dir.join(STORE_DIR).join("copied-from")
+    dir.join(STORE).join("copied-from")
 }
 
 /// Returns the files of the catalog's checkpoint in a data directory.
 pub(crate) fn catalog_slots(dir: &Path) -> FileSlots {
-    FileSlots::new(dir.join(STORE_DIR), "catalog")
+    FileSlots::new(dir.join(STORE), "catalog")
 }

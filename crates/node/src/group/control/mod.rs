@@ -251,7 +251,8 @@ impl Drop for Control {
     }
 }
 
-/// Tells the core what an attempt to reach a peer has shown about their agreement on TLS.
+/// Tells the core what an attempt to reach a peer has shown about their agreement on TLS
+/// and on the protocol.
 fn report_handshake(inbox: &Inbox, addresses: &[String], outcome: Result<(), &RpcError>) {
     use outrigger_net::Error::{NotAFrame, TlsHandshake};
 
@@ -264,6 +265,10 @@ fn report_handshake(inbox: &Inbox, addresses: &[String], outcome: Result<(), &Rp
         {
             let message = format!("the handshake with {address} failed: {cause}");
             Err(Error::new(ErrorKind::Refused, message))
+        }
+        Err(error) if error.is_incompatible() => {
+            let message = format!("{address} runs an incompatible release ({error})");
+            Err(Error::new(ErrorKind::NewerFormat, message))
         }
         Err(_) => return,
     };

@@ -73,6 +73,8 @@ impl<S: ReplicatedState> Shared<S> {
                 result?;
             }
         } else {
+            // Otherwise the replica records the release, once its store has opened.
+            crate::release::record_release(&local.config.data_dir);
             control.step(Input::Tick);
         }
 

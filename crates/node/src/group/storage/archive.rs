@@ -5,11 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_archive::internals::restore::{self, STAGING_DIR, is_staged};
+use outrigger_archive::internals::restore::{self, is_staged};
 use outrigger_archive::internals::{Archive, ArchiveOptions, Inventory};
 use outrigger_archive::{ArchiveError, ArchiveStatus, Location, Target};
 use outrigger_replica::Identity;
 use outrigger_replica::internals::DataPart;
+use outrigger_replica::internals::layout::RESTORE;
 use outrigger_wal::DiskError;
 use outrigger_wal::internals::disk::{move_to, remove_all};
 use serde::Deserialize;
@@ -96,7 +97,7 @@ pub(crate) fn create_restored_replica(
 
     // After a crash, the state may already have been moved.
     if is_staged(&staging) {
-        move_to(&staging.join(STAGING_DIR), &staging.with_file_name(STAGING_DIR))
+        move_to(&staging.join(RESTORE), &staging.with_file_name(RESTORE))
             .map_err(|cause| move_error(&staging, cause))?;
     }
     if !is_staged(dir) {

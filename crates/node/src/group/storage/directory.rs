@@ -12,30 +12,24 @@ use std::path::{Path, PathBuf};
 use outrigger_net::internals::rpc::Encoding;
 use outrigger_replica::Identity;
 use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::layout::{BOOTSTRAP, CONTROL, ENTRIES, LOG, STORE, VOTE, vote};
 use outrigger_replica::internals::voters::{Acceptor, VoterFile};
-use outrigger_replica::internals::{DataPart, DualSlotFile, FileKind, FileSlots, Rules};
+use outrigger_replica::internals::{
+    ConfigError, DataPart, DualSlotFile, FileKind, FileSlots, Rules,
+};
 use outrigger_wal::internals::disk::{DirLock, LOCK_NAME, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, Shortage};
 
+use super::migration;
 use crate::error::Error;
 use crate::group::config::NodeConfig;
 use crate::host::rebuild::OpenStore;
 use crate::host::replica_dir::read_identity;
-use crate::host::{ReplicaDir, data_dir, ownership};
+use crate::host::{ReplicaDir, data_dir};
 use crate::node_core::{SHARD, generation_state_at_start};
 use crate::process::random;
 use crate::state_machine::external::markers::Markers;
 use crate::voter_host::{VoterHost, vote_slots};
-
-pub(crate) const VOTE_DIR: &str = "vote";
-/// The directory that holds an imported or restored state until the group is bootstrapped. Until
-/// then the node counts as empty, and may still join another group instead.
-const BOOTSTRAP_DIR: &str = "bootstrap";
-/// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
-/// The peers record this id during bootstrap, so it must survive a restart.
-const INSTANCE_FILE: &str = "instance";
-/// The file in [`VOTE_DIR`] with the port of a node whose address has port 0.
-const PORT_FILE: &str = "port";
 
 /// What a node finds in its directory.
 pub(crate) struct NodeFiles {
@@ -50,15 +44,16 @@ pub(crate) struct NodeFiles {
 /// Locks and reads the directory of a node, and creates it if it is missing.
 pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFiles, Error> {
     let dir = &config.data_dir;
-    let vote_dir = dir.join(VOTE_DIR);
+    let vote_dir = dir.join(VOTE);
     data_dir::create_dir(dir)?;
 
     // ORDER: locking writes a file, so the names are checked first.
-    if !vote_dir.exists() && !dir.join("control-0").exists() {
+    if !vote_dir.exists() && !dir.join(CONTROL[0]).exists() {
         check_names_are_free(dir)?;
     }
 
     let mut replica_dir = ReplicaDir::lock(dir)?;
+    migration::refuse_unreleased_markers(dir)?;
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
     replica_dir.settle_rebuild(OpenStore::clone(open_store))?;
@@ -103,8 +98,9 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         return Err(Error::config(dir, Error::NO_LINE, cause).with_advice(advice));
     }
 
-    let generation_state =
-        generation_state_at_start(group, vote.is_some(), read_generation_state(dir)?);
+    migration::migrate_generation_state(dir)?;
+    let saved = read_generation_state(dir, generation_state_slots(dir))?;
+    let generation_state = generation_state_at_start(group, vote.is_some(), saved);
     if generation_state.is_active() {
         remove_generation_state(dir)?;
     }
@@ -113,36 +109,43 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
 
 /// Opens the vote of a node, or returns `None` if it has none.
 fn open_vote(dir: &Path) -> Result<Option<VoterHost>, Error> {
-    match VoterFile::open(vote_slots(&dir.join(VOTE_DIR)), Rules::all()) {
+    match VoterFile::open(vote_slots(&dir.join(VOTE)), Rules::all()) {
         Ok(file) => Ok(Some(VoterHost::new(file))),
-        Err(outrigger_replica::internals::ConfigError::VoterLost { .. }) => Ok(None),
+        Err(ConfigError::VoterLost { .. }) => Ok(None),
         Err(error) => {
             Err(Error::slots(dir, error, "move the directory away; the node joins again"))
         }
     }
 }
 
-/// Returns the path of [`BOOTSTRAP_DIR`], which is on the disk of the store.
+/// Returns the path of [`BOOTSTRAP`], which is on the disk of the store.
 pub(crate) fn bootstrap_dir(dir: &Path) -> PathBuf {
-    DataPart::store(dir).work_dir().join(BOOTSTRAP_DIR)
+    DataPart::store(dir).work_dir().join(BOOTSTRAP)
 }
 
-fn generation_state_slots(dir: &Path) -> Box<FileSlots> {
-    Box::new(FileSlots::new(dir.join(VOTE_DIR), "generation_state"))
+pub(super) fn generation_state_slots(dir: &Path) -> FileSlots {
+    FileSlots::new(dir.join(VOTE), vote::GENERATION_STATE)
 }
 
-fn open_generation_state(dir: &Path) -> Result<(DualSlotFile, Option<bytes::Bytes>), Error> {
-    DualSlotFile::open(generation_state_slots(dir), FileKind::GenerationState)
+fn open_generation_state(
+    dir: &Path,
+    slots: FileSlots,
+) -> Result<(DualSlotFile, Option<bytes::Bytes>), Error> {
+    DualSlotFile::open(Box::new(slots), FileKind::GenerationState)
         .map_err(|error| Error::slots(dir, error, "move the directory away; the node joins again"))
 }
 
-fn read_generation_state(dir: &Path) -> Result<Option<GenerationState>, Error> {
-    let (_, body) = open_generation_state(dir)?;
-    body.map(|body| {
-        GenerationState::decode(&body)
-            .map_err(|error| Error::path(dir, error, "").with_inner(error))
-    })
-    .transpose()
+pub(super) fn read_generation_state(
+    dir: &Path,
+    slots: FileSlots,
+) -> Result<Option<GenerationState>, Error> {
+    let (file, Some(body)) = open_generation_state(dir, slots)? else { return Ok(None) };
+    match GenerationState::decode(&body) {
+        Ok(state) => Ok(Some(state)),
+        Err(cause) => {
+            Err(Error::at(dir, ConfigError::Unreadable { place: file.location(), cause }))
+        }
+    }
 }
 
 /// Saves the generation state of a node that leaves its generation.
@@ -155,7 +158,7 @@ pub(crate) fn save_generation_state(
 ) -> Result<(), Error> {
     let body =
         generation_state.encode().map_err(|error| Error::path(dir, error, "").with_inner(error))?;
-    let (mut file, _) = open_generation_state(dir)?;
+    let (mut file, _) = open_generation_state(dir, generation_state_slots(dir))?;
     file.save(&body).map_err(|error| Error::at(dir, error))
 }
 
@@ -171,7 +174,7 @@ fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     let is_own_lock = unless_refused(&dir.join(LOCK_NAME), |lock| std::fs::read_to_string(lock))?
         .is_some_and(|text| text.trim().bytes().all(|byte| byte.is_ascii_digit()));
 
-    for name in ownership::ENTRIES.into_iter().chain(["store", "wal", BOOTSTRAP_DIR]) {
+    for name in ENTRIES.iter().map(|entry| entry.name) {
         if is_in_use(&dir.join(name))? && !(name == LOCK_NAME && is_own_lock) {
             return Err(Error::path(
                 dir,
@@ -213,7 +216,7 @@ fn unless_refused<T>(
 /// empty to its peers, and a rebuild would then overwrite that data.
 fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let dir = &config.data_dir;
-    let store = dir.join("store");
+    let store = dir.join(STORE);
 
     // Opening a store creates it, but a restore or an import needs its place to stay vacant.
     let awaits_state = config.first_state().is_some() && DataPart::store(dir).is_vacant();
@@ -224,7 +227,7 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
         opened.applied() > Lsn::ZERO
     };
 
-    if has_state || is_in_use(&dir.join("wal"))? {
+    if has_state || is_in_use(&dir.join(LOG))? {
         return Err(Error::path(
             dir,
             "holds a log or a state, but neither a control file nor a vote",
@@ -255,13 +258,13 @@ fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
 
 /// Returns the port that [`save_port`] has recorded, if there is one.
 pub(crate) fn read_port(dir: &Path) -> Result<Option<u16>, Error> {
-    let path = dir.join(VOTE_DIR).join(PORT_FILE);
+    let path = dir.join(VOTE).join(vote::PORT);
     let text = unless_refused(&path, |path| std::fs::read_to_string(path))?;
     Ok(text.and_then(|text| text.trim_end().parse().ok()))
 }
 
 pub(crate) fn save_port(dir: &Path, port: u16) -> Result<(), Error> {
-    replace_text(&dir.join(VOTE_DIR).join(PORT_FILE), format!("{port}\n"))
+    replace_text(&dir.join(VOTE).join(vote::PORT), format!("{port}\n"))
 }
 
 /// Replaces a small file, atomically and durably.
@@ -273,7 +276,7 @@ fn replace_text(path: &Path, text: String) -> Result<(), Error> {
 }
 
 fn instance_file(dir: &Path) -> PathBuf {
-    dir.join(VOTE_DIR).join(INSTANCE_FILE)
+    dir.join(VOTE).join(vote::INSTANCE)
 }
 
 /// Creates the vote of a node. This fails if another vote exists, unless that vote belongs to an earlier
@@ -287,7 +290,7 @@ pub(crate) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, E
         Ok(Some(vote)) if *vote.acceptor() == acceptor => vote,
         Err(error) if error.is_refusal() => return Err(error),
         _ => {
-            let file = VoterFile::create(vote_slots(&dir.join(VOTE_DIR)), acceptor, Rules::all());
+            let file = VoterFile::create(vote_slots(&dir.join(VOTE)), acceptor, Rules::all());
             VoterHost::new(file.map_err(|error| Error::at(dir, error))?)
         }
     };
@@ -298,7 +301,7 @@ pub(crate) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, E
 
 /// Removes a closed vote. The node then counts only after a primary has accepted a new one.
 pub(crate) fn discard_vote(dir: &Path) -> Result<(), Error> {
-    vote_slots(&dir.join(VOTE_DIR)).files().iter().try_for_each(|file| data_dir::remove_entry(file))
+    vote_slots(&dir.join(VOTE)).files().iter().try_for_each(|file| data_dir::remove_entry(file))
 }
 
 /// Creates the replica of a node that has a vote, unless it exists.
@@ -368,7 +371,7 @@ mod tests {
 
     /// Returns a new vote, and a request that it has to save.
     fn new_vote(dir: &Path) -> (VoterHost, VoterRequest) {
-        fs::create_dir(dir.join(VOTE_DIR)).unwrap();
+        fs::create_dir(dir.join(VOTE)).unwrap();
         let cluster = ClusterId(1);
         let from = first(1).config.primary;
         let voter = first_voter(from);
@@ -382,7 +385,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = tempfile::NamedTempFile::new().unwrap();
         let (mut vote, request) = new_vote(dir.path());
-        fs::remove_dir_all(dir.path().join(VOTE_DIR)).unwrap();
+        fs::remove_dir_all(dir.path().join(VOTE)).unwrap();
         let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap()));
         tracing::subscriber::with_default(subscriber.finish(), || {
             assert!((0..5).all(|_| vote.handle(&request).is_err()));
@@ -428,7 +431,7 @@ mod tests {
         }
         fs::write(instance_file(dir.path()), "").unwrap();
         discard_vote(dir.path()).unwrap();
-        let left = fs::read_dir(dir.path().join(VOTE_DIR)).unwrap();
-        assert_eq!(left.map(|it| it.unwrap().file_name()).collect::<Vec<_>>(), [INSTANCE_FILE]);
+        let left = fs::read_dir(dir.path().join(VOTE)).unwrap();
+        assert_eq!(left.map(|it| it.unwrap().file_name()).collect::<Vec<_>>(), [vote::INSTANCE]);
     }
 }

@@ -9,21 +9,19 @@
 
 use std::path::Path;
 
+use outrigger_replica::internals::layout::{VOTE, vote};
 use outrigger_wal::internals::disk::{make_dir, remove_all};
 
-use super::directory::{NodeFiles, VOTE_DIR};
+use super::directory::NodeFiles;
 use crate::error::Error;
 use crate::state_machine::CommandEncoding;
-
-/// Exists in [`VOTE_DIR`] if the commands are CBOR.
-const CBOR_MARKER: &str = "cbor";
 
 /// Checks `own` against the encoding of the node's group, or records it if the node has no vote.
 ///
 /// # Durability
 /// The marker is durable when this returns, and so before a vote is created.
 pub(crate) fn settle(dir: &Path, files: &NodeFiles, own: CommandEncoding) -> Result<(), Error> {
-    let marker = dir.join(VOTE_DIR).join(CBOR_MARKER);
+    let marker = dir.join(VOTE).join(vote::CBOR_MARKER);
     let exists =
         marker.try_exists().map_err(|cause| Error::file("cannot be read", &marker, cause))?;
     let recorded = if exists { CommandEncoding::Cbor } else { CommandEncoding::Postcard };

@@ -5,3 +5,4 @@ pub(super) mod archive;
 pub(super) mod directory;
 pub(super) mod encoding;
 pub(super) mod import;
+pub(super) mod migration;

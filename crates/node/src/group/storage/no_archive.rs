@@ -4,12 +4,12 @@ use std::path::Path;
 
 use outrigger_replica::Identity;
 use outrigger_replica::internals::DataPart;
+use outrigger_replica::internals::layout::RESTORE;
 
 use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::group::NodeConfig;
 use crate::group::local_node::LocalNode;
-use crate::host::ownership::RESTORED_DIR;
 use crate::host::rebuild::OpenStore;
 use crate::host::{LockedReplica, ReplicaDir, ReplicaHost, ReplicaParts};
 
@@ -40,7 +40,7 @@ pub(crate) fn create_restored_replica(locked: &mut ReplicaDir, _: Identity) -> R
 /// Refuses a directory with an unfinished restore or import, because bootstrapping an empty group
 /// would hide that the intended state is missing.
 fn refuse_restore(dir: &Path) -> Result<(), Error> {
-    if bootstrap_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORED_DIR).exists() {
+    if bootstrap_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORE).exists() {
         let advice =
             "give `import` again, or restore with a program that has the feature `archive`";
         return Err(Error::path(dir, "holds an unfinished restore or import", advice));

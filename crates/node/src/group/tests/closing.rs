@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use outrigger_replica::ReadLevel;
+use outrigger_replica::internals::layout::VOTE;
 use outrigger_testkit::{TIMEOUT, eventually, eventually_async};
 use parking_lot::RwLock;
 use tokio::sync::oneshot;
@@ -15,7 +16,6 @@ use tokio::sync::oneshot;
 use super::state::{open_all, without_failover};
 use super::{Counters, Group, add};
 use crate::engine::test_ledger::{Leak, Ledger};
-use crate::group::storage::directory::VOTE_DIR;
 use crate::group::{Node, WriteError};
 use crate::{Engine, ErrorKind};
 
@@ -95,7 +95,7 @@ async fn a_primary_that_is_outvoted_answers_no_dirty_read() {
 async fn a_primary_whose_vote_fails_answers_no_dirty_read() {
     assert_no_dirty_read(async |group, nodes| {
         let guard = nodes[0].primary().await.unwrap();
-        let votes = group.dir.path().join("0").join(VOTE_DIR);
+        let votes = group.dir.path().join("0").join(VOTE);
         std::fs::rename(votes, group.dir.path().join("lost")).unwrap();
 
         // The voters save the commit LSN of this record.

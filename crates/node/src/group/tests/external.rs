@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use outrigger_archive::{Location, Target};
+use outrigger_replica::internals::layout::{SNAPSHOT_TAKEN, VALUE_OWNED};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::eventually_async;
 use outrigger_wal::Lsn;
@@ -13,7 +14,6 @@ use outrigger_wal::internals::disk::{DirLock, remove_all};
 use super::state::{config, open_all, without_failover};
 use super::{Group, wait_for_ready, wait_for_status};
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
-use crate::state_machine::external::markers::{SNAPSHOT_TAKEN, VALUE_OWNED};
 use crate::state_machine::external::tests::{Tables, Trap};
 use crate::state_machine::on_disk_tests::Command::Add;
 use crate::{Error, ErrorKind, External, Failure};

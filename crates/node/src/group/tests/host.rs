@@ -87,7 +87,7 @@ async fn a_node_whose_vote_cannot_be_saved_fails_and_is_replaced() {
     let (first, second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
     wait_for_ready(&second).await;
 
-    let votes = group.dir.path().join("0").join(crate::group::storage::directory::VOTE_DIR);
+    let votes = group.dir.path().join("0").join(outrigger_replica::internals::layout::VOTE);
     std::fs::rename(votes, group.dir.path().join("lost")).unwrap();
     // The voters save the commit LSN of this write.
     assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));

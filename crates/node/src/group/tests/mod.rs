@@ -16,6 +16,7 @@ mod healing;
 mod health;
 mod host;
 mod identity;
+mod incompatible;
 mod join;
 mod large;
 mod majority;

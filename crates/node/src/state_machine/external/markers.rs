@@ -7,13 +7,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::StoreError;
+use outrigger_replica::internals::layout::{SNAPSHOT_TAKEN, VALUE_OWNED};
 use outrigger_wal::internals::disk::{private_options, remove_all};
-
-/// Written while the value is empty, or once it is imported. It is the only proof that whatever
-/// the value holds can be had again from the log and the snapshots.
-pub(crate) const VALUE_OWNED: &str = "value-owned";
-/// Written before any log is recycled for a snapshot. From then on, an empty store is damage.
-pub(crate) const SNAPSHOT_TAKEN: &str = "snapshot-taken";
 
 #[derive(Clone)]
 pub struct Markers(PathBuf);

@@ -7,9 +7,11 @@
 //! - `store` drives the value, and leaves it alone while it works on a copy of the files.
 //! - `snapshot` keeps the files that the value has saved, with their checksums.
 //! - `backlog` holds the commands that a restore from an archive has added to a snapshot.
+//! - `conversion` reads the snapshot that an in-memory state machine has left.
 //! - `markers` proves that the value's contents came from this node.
 
 pub(super) mod backlog;
+mod conversion;
 pub(crate) mod markers;
 pub(super) mod snapshot;
 mod store;
@@ -23,6 +25,7 @@ use outrigger_replica::{FingerprintJob, StoreError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use self::conversion::InMemorySnapshot;
 use super::CommandEncoding;
 
 /// A state that your application creates and keeps, and that changes only by commands.
@@ -189,6 +192,21 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     /// Commands wait for this call but not for the job, so only capture the data here.
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
         Ok(None)
+    }
+
+    /// Converts the snapshot that an earlier release of your program wrote, if its state was a
+    /// [`StateMachine`](super::StateMachine) with the same commands. Write it into the empty
+    /// directory `dir`, usually with `self.save(snapshot.decode()?, dir)`, and do not touch the value.
+    ///
+    /// It is called when such a data directory is opened, or such an archive is restored. Stop all
+    /// nodes before you start that release, because the two kinds cannot rebuild each other.
+    ///
+    /// # Errors
+    /// An error leaves the snapshot as it is. By default, every such snapshot is refused.
+    fn convert(&self, _snapshot: &mut InMemorySnapshot, _dir: &Path) -> Result<(), StoreError> {
+        Err(StoreError::Unsupported {
+            what: "read the snapshot of a `StateMachine`; implement `ExternalStateMachine::convert`",
+        })
     }
 }
 

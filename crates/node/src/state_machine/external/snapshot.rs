@@ -24,6 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::InMemorySnapshot;
 use crate::state_machine::file_snapshot::{Listing, SnapshotDir};
 use crate::state_machine::history::History;
 use crate::state_machine::snapshot_file::{self, Checked, SnapshotFile, read_error};
@@ -128,15 +129,27 @@ pub(super) struct SnapshotFiles {
 
 impl SnapshotFiles {
     /// Opens the directory of a store, and verifies its snapshot. Creates the directory if it does
-    /// not exist.
+    /// not exist. If the snapshot is that of an in-memory state, `convert` writes its files first.
     pub(super) fn open(
         dir: &Path,
         state_version: u32,
+        convert: impl FnOnce(&mut InMemorySnapshot, &Path) -> Result<(), StoreError>,
     ) -> Result<(Self, History, Saved), StoreError> {
         make_dir(dir)?;
         SnapshotDir::remove_abandoned(dir)?;
 
         let files = Self { dir: dir.to_owned(), state_version, current: Mutex::default() };
+
+        // ORDER: a file whose conversion was interrupted is put back first.
+        drop(files.lock()?);
+        if files.root().is_file() {
+            let mut earlier = InMemorySnapshot::open(dir, state_version)?;
+            files.replace(|new| {
+                convert(&mut earlier, new)?;
+                earlier.into_progress()
+            })?;
+        }
+
         let (history, saved) = files.load()?.unwrap_or_default();
         files.remove_leftovers()?;
         Ok((files, history, saved))
@@ -147,12 +160,6 @@ impl SnapshotFiles {
         let root = self.root();
         if !exists(&root)? {
             return Ok(None);
-        }
-        if !root.is_dir() {
-            return Err(StoreError::other(format_args!(
-                "{} is the snapshot of another kind of state; import that state into a new group",
-                root.display()
-            )));
         }
 
         let manifest_path = root.join(snapshot_file::FILE);

@@ -8,16 +8,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use outrigger_replica::internals::layout::{SNAPSHOT_TAKEN, STORE, VALUE_OWNED};
 use outrigger_replica::{FingerprintJob, Replica, Snapshot, StoreError};
 use outrigger_wal::internals::disk::DirLock;
 use outrigger_wal::{Lsn, Record};
 use parking_lot::RwLockWriteGuard;
 
 use super::backlog::{self, BacklogWriter};
-use super::markers::{Markers, SNAPSHOT_TAKEN, VALUE_OWNED};
+use super::markers::Markers;
 use super::snapshot::{SnapshotFiles, corrupt};
 use super::{External, ExternalStateMachine};
 use crate::state_machine::file_snapshot::copy_files;
+use crate::state_machine::history::History;
 use crate::state_machine::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
 use crate::state_machine::{CommandCodec, ReplicatedState, Replies, entry};
 
@@ -50,7 +52,7 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
 
     fn open_store(dir: &Path, machine: &Arc<M>) -> Result<Self::Store, StoreError> {
-        let (files, history, saved) = SnapshotFiles::open(dir, M::STATE_VERSION)?;
+        let (files, history, saved) = open_files(&**machine, dir)?;
         let kind = Borrowed { machine: Arc::clone(machine), files };
         SnapshotStore::new(kind, Attachment::Detached(None), history, saved)
     }
@@ -65,7 +67,7 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
 
     fn import_value(staging: &Path, at: Lsn, machine: &M) -> Result<(), StoreError> {
         let save = |files: &Path| machine.save(machine.capture(files)?, files);
-        import(machine, &staging.join("store"), at, save)?;
+        import(machine, &staging.join(STORE), at, save)?;
 
         // They count only once the snapshot is the first state of a group.
         let markers = Markers::new(staging);
@@ -100,6 +102,18 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     }
 }
 
+fn open_files<M: ExternalStateMachine>(
+    machine: &M,
+    dir: &Path,
+) -> Result<(SnapshotFiles, History, Saved), StoreError> {
+    SnapshotFiles::open(dir, M::STATE_VERSION, |snapshot, files| {
+        StoreError::catch(|| {
+            machine.convert(snapshot, files)?;
+            machine.verify(files)
+        })
+    })
+}
+
 /// Makes what `write` puts into a directory the snapshot at `at` of a new store in `dir`.
 fn import<M: ExternalStateMachine>(
     machine: &M,
@@ -107,7 +121,7 @@ fn import<M: ExternalStateMachine>(
     at: Lsn,
     write: impl FnOnce(&Path) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let (files, history, _) = SnapshotFiles::open(dir, M::STATE_VERSION)?;
+    let (files, history, _) = open_files(machine, dir)?;
     files.replace(|files| {
         write(files)?;
         machine.verify(files)?;

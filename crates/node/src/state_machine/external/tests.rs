@@ -7,14 +7,14 @@ use std::sync::mpsc::{self, Receiver, Sender};
 
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, Harness};
+use outrigger_replica::internals::layout::VALUE_OWNED;
 use outrigger_replica::{FingerprintJob, StateStore, StoreError};
 use outrigger_testkit::eventually;
 use outrigger_wal::{Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::markers::VALUE_OWNED;
-use super::{External, ExternalStateMachine};
+use super::{External, ExternalStateMachine, InMemorySnapshot};
 use crate::state_machine::entry::Stamp;
 use crate::state_machine::history_tests::current_micros;
 use crate::state_machine::on_disk_tests::Command;
@@ -158,6 +158,13 @@ impl ExternalStateMachine for Tables {
 
     fn verify(&self, _: &Path) -> Result<(), StoreError> {
         self.enter("verify")
+    }
+
+    fn convert(&self, snapshot: &mut InMemorySnapshot, dir: &Path) -> Result<(), StoreError> {
+        let Balance(balance) = snapshot.decode()?;
+        fs::create_dir(dir.join("tables")).unwrap();
+        self.enter("convert")?;
+        fs::write(dir.join("tables/1"), balance.to_string()).map_err(StoreError::other)
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
@@ -529,6 +536,49 @@ fn a_snapshot_of_a_newer_release_is_refused() {
     let (site, store) = Site::with_snapshot();
     drop(store);
 
-    let refused = super::snapshot::SnapshotFiles::open(&site.path("store"), 0).err();
+    let refused =
+        super::snapshot::SnapshotFiles::open(&site.path("store"), 0, |_, _| unreachable!()).err();
     assert!(matches!(refused, Some(StoreError::NewerState { found: 1, .. })), "{refused:?}");
+}
+
+/// Account 1, as a release before [`Tables`] has kept it.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Balance(u64);
+
+impl crate::StateMachine for Balance {
+    type Command = Command;
+    type Reply = u64;
+
+    fn apply(&mut self, command: Command) -> u64 {
+        if let Command::Add(1, amount) = command {
+            self.0 += amount;
+        }
+        self.0
+    }
+}
+
+#[test]
+fn an_in_memory_snapshot_is_converted_with_its_sessions_and_stays_if_that_fails() {
+    let site = Site::new();
+    let earlier = Balance::open_store(&site.path("store"), &Arc::new(())).unwrap();
+    let (_, body) = encode(Balance::replies(&earlier), 0, NAME, &Command::Add(1, 5));
+    earlier.apply(&[Record { lsn: Lsn(0), end: Lsn(10), flag: RecordFlag::Record, body }]).unwrap();
+    earlier.checkpoint().unwrap();
+    drop(earlier);
+
+    let snapshot = fs::read(site.path("store/snapshot")).unwrap();
+    for trap in [Trap::Fail(StoreError::other("refused")), Trap::Panic] {
+        site.tables.set_trap("convert", trap);
+        assert!(site.start().is_err());
+        assert_eq!(fs::read(site.path("store/snapshot")).unwrap(), snapshot);
+    }
+
+    // It was killed between the two renames.
+    fs::rename(site.path("store/snapshot"), site.path("store/snapshot-old")).unwrap();
+    fs::create_dir_all(site.path("store/snapshot-new/files")).unwrap();
+
+    let store = site.start().unwrap();
+    assert_eq!(store.applied(), Lsn(10));
+    write(&store, NAME, &Command::Add(1, 5)).unwrap();
+    assert_eq!(site.tables.balance(1), 5, "the write is a repeated one");
 }

@@ -75,7 +75,9 @@ impl Evidence<'_> {
             if self.is_out_of_service(name) { self.silent_host(host) } else { silent_agent(host) };
 
         if let Some(refusal) = &host.refusal {
+            finding.what = format!("the agent of {name} does not work with this coordinator");
             finding.why.clone_from(refusal);
+            finding.next = "`outrigger version` shows the release of each process".to_owned();
         }
         finding.effects.extend(self.missing_vote(host));
         self.with_incident(&Subject::Host(name.clone()), finding)
