@@ -12,7 +12,7 @@ use std::path::Path;
 
 use outrigger::ClusterId;
 use outrigger::replica::{ConfigVersion, DurableReport, Initiator, Register, ShardConfig};
-use outrigger::wal::InstanceId;
+use outrigger::wal::{InstanceId, LogId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,8 @@ use crate::{Error, stop_signal, wire};
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Shard {
     pub(crate) cluster: ClusterId,
+    /// The id of the log, for new replicas. The authority learns it from a member.
+    pub(crate) log: Option<LogId>,
     pub(crate) register: Register,
 }
 
@@ -35,7 +37,7 @@ pub(crate) enum Request {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ReplicaRequest {
-    Join { address: String },
+    Join { address: String, log: Option<LogId> },
     Read,
     Swap { expected: ConfigVersion, new: Box<ShardConfig> },
     Report(DurableReport),
@@ -56,7 +58,7 @@ pub(crate) async fn run(dir: &Path, address: &str) -> Result<(), Error> {
         serde_json::from_slice(&fs::read(&file)?)?
     } else {
         // The id is random, so an authority that has lost its file cannot pass for the old one.
-        Shard { cluster: ClusterId::first(random()?), register: Register::default() }
+        Shard { cluster: ClusterId::first(random()?), log: None, register: Register::default() }
     };
     // An existing file is saved too, because its writer may have been killed before the last sync.
     save(&file, &shard)?;
@@ -108,13 +110,17 @@ impl Shard {
 
         match request {
             ReplicaRequest::Read => {}
-            ReplicaRequest::Join { address } => {
+            ReplicaRequest::Join { address, log } => {
                 // An emptied directory is a new replica. It takes the place of the old one, unless
                 // that is still recorded as in sync.
                 if let Some(old) = self.instance_at(&address).filter(|old| *old != instance) {
                     self.register.remove(old)?;
                 }
                 self.register.join(instance, vec![address])?;
+
+                if self.register.config().is_some_and(|config| config.is_member(instance)) {
+                    self.log = self.log.or(log);
+                }
             }
             // These two are refused if they are outdated, which the answer shows to the replica.
             ReplicaRequest::Swap { expected, new } => {

@@ -39,18 +39,20 @@ pub(crate) async fn run(
 ) -> Result<(), Error> {
     let current = serve_clients(clients)?;
     let mut stop = pin!(stop_signal()?);
-    let cluster = authority::call(authority, &authority::Request::Read)?.cluster;
+    let shard = authority::call(authority, &authority::Request::Read)?;
+    let cluster = shard.cluster;
 
     let mut settings = ReplicaSettings::default();
     settings.checkpoint_bytes = SEGMENT_BYTES;
     settings.retain_bytes = SEGMENT_BYTES;
-    let options = MirroredLogOptions::new(dir, address, cluster)
+    let mut options = MirroredLogOptions::new(dir, address, cluster)
         .with_segment_bytes(SEGMENT_BYTES)
         .with_settings(settings)
         .with_plaintext(true);
+    options.log = shard.log;
 
     let mut log = open(options.clone(), authority.to_owned()).await?;
-    let join = ReplicaRequest::Join { address: address.to_owned() };
+    let join = ReplicaRequest::Join { address: address.to_owned(), log: Some(log.log_id()) };
     authority::call(authority, &authority::Request::FromReplica(cluster, log.instance(), join))?;
 
     loop {
