@@ -10,6 +10,8 @@ use serde_json::{Value, from_value, json};
 
 use crate::connection::{CREATE_WRITES, Committed};
 use crate::error::Refusal;
+use crate::key_hash::KeyHash;
+use crate::migration::migrate;
 use crate::quotes::CheckedQuotes;
 use crate::schema::{SELECT_SCHEMA, Schema, find_differing, part_that_uses_rows};
 use crate::{Connection, Error, WriteError, server};
@@ -24,13 +26,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct Warehouse {
     locator: Locator,
     contents: Vec<ShardId>,
+    key_hash: KeyHash,
 }
 
 impl Warehouse {
     /// Connects to a cluster, and prepares it if this is its first client.
     pub async fn connect(locator: &Locator) -> Result<Self, Error> {
         let contents = locator.routes().await?.shards().collect();
-        let mut warehouse = Self { locator: locator.with_timeout(PATIENCE), contents };
+        let locator = locator.with_timeout(PATIENCE);
+        let mut warehouse = Self { locator, contents, key_hash: KeyHash::Folded };
 
         // Nothing here moves rows, so the contents that an expansion adds stay unused.
         let count = warehouse.contents.len();
@@ -40,6 +44,14 @@ impl Warehouse {
         warehouse.contents.truncate(from_value(size["rows"][0][0].take())?);
 
         warehouse.run_everywhere(CREATE_WRITES).await?;
+
+        // One migrated content decides for all. The others can only be contents that the earlier
+        // client had not prepared yet, and it has loaded nothing then.
+        let migrations =
+            warehouse.contents.iter().map(|content| warehouse.on_primary(*content, migrate));
+        if try_join_all(migrations).await?.contains(&KeyHash::Exact) {
+            warehouse.key_hash = KeyHash::Exact;
+        }
         Ok(warehouse)
     }
 
@@ -88,7 +100,7 @@ impl Warehouse {
             let mut batches = vec![Vec::new(); self.contents.len()];
             for record in records.by_ref().take(CHUNK_ROWS) {
                 let record = record?;
-                let content = hash_key(&record[key_index]) % self.contents.len();
+                let content = self.key_hash.of(&record[key_index]) % self.contents.len();
                 batches[content].push(Value::from_iter(&record));
             }
 
@@ -249,18 +261,6 @@ pub struct Loaded {
     pub added: usize,
     /// The rows that an earlier load with the same id had inserted.
     pub skipped: usize,
-}
-
-/// Hashes a key so that fields which SQLite may take for equal are in the same content, whatever the
-/// type and the collation of their columns: `7`, `7.0` and `007`, or `a` and `A `.
-fn hash_key(field: &str) -> usize {
-    let field = field.trim();
-    let canonical = match field.parse::<f64>() {
-        // The addition turns -0 into 0.
-        Ok(number) => (number + 0.0).to_string(),
-        Err(_) => field.to_ascii_lowercase(),
-    };
-    crc32fast::hash(canonical.as_bytes()) as usize
 }
 
 /// Returns the statement that inserts a JSON array of rows with these columns.

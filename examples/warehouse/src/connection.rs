@@ -46,7 +46,8 @@ impl Connection {
         request: &Value,
     ) -> Result<Committed, Error> {
         let hash = hash_request(request);
-        let record = json!(["INSERT INTO warehouse_writes VALUES (?, ?, ?)", id, hash, caller]);
+        let insert = "INSERT INTO warehouse_writes (id, hash, caller) VALUES (?, ?, ?)";
+        let record = json!([insert, id, hash, caller]);
 
         self.run(&json!(["BEGIN"])).await?;
         let recorded = self.ask(&record).await?;
@@ -62,7 +63,7 @@ impl Connection {
         self.run(&json!(["COMMIT"])).await?;
 
         // Skipping a request that differs would silently lose it.
-        if found[0] != hash {
+        if !is_same_request(&found[0], hash) {
             return Err(Refusal::IdInUse.into());
         }
         Ok(if found[1] == caller { Committed::Now } else { Committed::Earlier })
@@ -76,7 +77,7 @@ impl Connection {
     ) -> Result<Option<bool>, Error> {
         let select = json!(["SELECT hash FROM warehouse_writes WHERE id = ?", id]);
         let found = self.run(&select).await?;
-        Ok(found["rows"].get(0).map(|row| row[0] == hash_request(request)))
+        Ok(found["rows"].get(0).map(|row| is_same_request(&row[0], hash_request(request))))
     }
 
     async fn ask(&mut self, request: &Value) -> io::Result<Value> {
@@ -96,6 +97,12 @@ impl Connection {
 
 fn hash_request(request: &Value) -> u32 {
     crc32fast::hash(request.to_string().as_bytes())
+}
+
+/// An id from before the [migration](crate::migration) has no hash. It counts for any request, as it
+/// did then, because a load that was interrupted could not be completed otherwise.
+fn is_same_request(recorded: &Value, hash: u32) -> bool {
+    recorded.is_null() || *recorded == hash
 }
 
 fn unless_refused(answer: Value) -> Result<Value, Error> {

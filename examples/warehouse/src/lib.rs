@@ -14,6 +14,8 @@ mod client;
 mod connection;
 mod demo;
 mod error;
+mod key_hash;
+mod migration;
 mod quotes;
 mod schema;
 
