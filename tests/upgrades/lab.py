@@ -171,7 +171,9 @@ class Lab:
         found = []
         for pid in filter(str.isdigit, os.listdir("/proc")):
             with contextlib.suppress(OSError):
-                if Path(os.readlink(f"/proc/{pid}/exe")).is_relative_to(self.bin.resolve()):
+                is_in_bin = Path(os.readlink(f"/proc/{pid}/exe")).is_relative_to(self.bin.resolve())
+                # A run in a container has the same paths, but a directory and a lock of its own.
+                if is_in_bin and self.bin.samefile(f"/proc/{pid}/root{self.bin}"):
                     found.append(int(pid))
         return found
 
