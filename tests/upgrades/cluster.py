@@ -41,8 +41,8 @@ CATALOG_COLUMNS = ["dbid", "content", "preferred_role", "port", "hostname", "dat
 class Cluster:
     """A cluster, and the rows that it must have.
 
-    Host H has the directory `name`/hH and the address number `offset` + H. The administrator's home,
-    with the contexts, is `name`/home.
+    Host H has the directory `name`/hH and the address number `offset` + H. The administrator's
+    home, with the contexts, is `name`/home.
     """
 
     def __init__(self, lab, name="cluster", offset=0, tls=None, **settings):
@@ -146,7 +146,7 @@ class Cluster:
         return [[instance[column] for column in CATALOG_COLUMNS] for instance in self.instances()]
 
     def healthy(self):
-        """Does not ask `state -e`, which also reports the heartbeats that a busy machine has lost."""
+        """Avoids `state -e`, which also reports the heartbeats that a busy machine has lost."""
 
         def require_healthy():
             instances = self.instances()

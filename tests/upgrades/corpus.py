@@ -7,9 +7,9 @@ A corpus has whole directories and archives. The files in `kinds/` say how each 
 what its check requires; `side_effects.py` has what all checks require. A corpus never changes, so
 a check that fails has found something.
 
-Both commands need Linux, Python 3.11, GNU tar, and PostgreSQL in the major version of the corpus (PGBIN, or
-Debian's). `add` also needs `openssl` and `fallocate`. LAB_PATIENCE changes the limit of each wait,
-in seconds.
+Both commands need Linux, Python 3.11, GNU tar, and PostgreSQL in the major version of the corpus
+(PGBIN, or Debian's). `add` also needs `openssl` and `fallocate`. The clock must not be earlier than
+the corpus. LAB_PATIENCE changes the limit of each wait, in seconds.
 """
 
 import argparse

@@ -9,8 +9,9 @@ from cluster import Cluster
 from expectations import expect, same, value
 from group import Group
 from kind import Kind
-from kinds.groups import fill_with_snapshots, restoring_group
 from lab import PATIENCE, Process
+
+from kinds.groups import fill_with_snapshots, restoring_group
 
 
 def has_fetched_some(data_dir):

@@ -62,12 +62,9 @@ class PostgreSql:
 
     def __init__(self, lab, version=None):
         self.lab = lab
-        installed = sorted(INSTALLATIONS.glob(f"{version or '*'}/bin/postgres"))
-        if "PGBIN" in os.environ:
-            self.bin = Path(os.environ["PGBIN"])
-        elif installed:
-            self.bin = installed[-1].parent
-        else:
+        installed = INSTALLATIONS.glob(f"{version or '*'}/bin/postgres")
+        self.bin = Path(os.environ.get("PGBIN") or max(installed, default=INSTALLATIONS).parent)
+        if not (self.bin / "postgres").exists():
             raise Fatal(f"install PostgreSQL {version or ''}, or name its programs with PGBIN")
 
         # PostgreSQL refuses to run as root.

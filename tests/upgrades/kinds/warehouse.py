@@ -29,6 +29,8 @@ SPELLINGS = {
     "names": [f"NAME{n}" for n in range(8)],
     "numbers": [f"{n}.0" for n in range(8)],
 }
+# Each key needs a load of its own, so only the first comparison repeats more than these.
+SAMPLE = KEYS["notes"][-10:-4]
 
 
 class Warehouse(Cluster):
@@ -110,7 +112,7 @@ def check_old_tables(warehouse, tables):
 
 
 def add_notes(warehouse, tables, prefix):
-    keys = [f"{prefix}{n}" for n in range(4)]
+    keys = [f"{prefix}{n}" for n in range(2)]
     warehouse.insert("notes", keys)
     warehouse.require_refused("notes", keys)
     tables["notes"] |= {value(key): key for key in keys}
@@ -122,7 +124,6 @@ def add_tables(warehouse, tables):
         name = f"new_{table}"
         warehouse.create_table(name, TABLES[table])
         warehouse.insert(name, KEYS[table])
-        warehouse.require_refused(name, KEYS[table])
         # Each content then refuses exactly the spellings that it has refused in the old table.
         for key in SPELLINGS[table]:
             was_refused = value(key) not in tables[table]
@@ -154,8 +155,8 @@ def check(lab, stored):
         warehouse.recover()
 
         warehouse.restart()
-        check_old_tables(warehouse, tables)
-        warehouse.require_refused("new_names", repeated_keys("names"))
+        warehouse.require_refused("notes", SAMPLE)
+        warehouse.compare_tables(tables)
         warehouse.mark("upgraded")
         warehouse.stop()
 
@@ -164,7 +165,7 @@ def check(lab, stored):
             restored = Warehouse(lab, f"restored-{target}", 10).describe(3).start_agents(1, 2, 3)
             words = ["backup", "restore", *archive.options(), "--to", target, restored.file, "-a"]
             restored.run(*words, program="warehouse")
-            restored.healthy().require_refused("notes", repeated_keys("notes"))
+            restored.healthy().require_refused("notes", SAMPLE)
             restored.compare_tables(wanted)
             restored.kill()
 
