@@ -51,6 +51,15 @@ jobs:
       - run: bash .ci/run build
       - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run privileged_tests
 
+  # The corpora need PostgreSQL 15, which is Debian 12's.
+  upgrades:
+    runs-on: ubuntu-24.04
+    container: rust:1-bookworm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - run: bash .ci/run build upgrades
+
   # The parts of the soak that only compile. `compare` is benches/compare.
   compile:
     name: ${{ matrix.part }}

@@ -3,8 +3,8 @@
 //! An address that does not serve is skipped, and every wait is bounded. The known map version
 //! never decreases.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use outrigger_cluster::internals::admin::ShardLocation;
@@ -210,6 +210,7 @@ impl Connector {
         role: &str,
     ) -> Result<Arc<RpcConnection>, ServerError> {
         let first = self.next.load(Ordering::SeqCst);
+        let incompatible = &OnceLock::new();
         let mut attempts = Vec::new();
         for step in 0..addresses.len() {
             let index = first.wrapping_add(step) % addresses.len();
@@ -218,12 +219,18 @@ impl Connector {
             attempts.push(async move {
                 match self.open(&target).await {
                     Ok(connection) => Ok((index, connection)),
+                    Err(cause) if cause.is_incompatible() => Err(incompatible
+                        .get_or_init(|| ServerError::at(role, address, cause))
+                        .clone()),
                     Err(cause) => Err(ServerError::at(role, address, cause)),
                 }
             });
         }
 
-        let (index, connection) = first_success(attempts, ServerError::NoAddress).await?;
+        // The last error is often that of a standby, which says nothing about the cause.
+        let connected = first_success(attempts, ServerError::NoAddress).await;
+        let (index, connection) =
+            connected.map_err(|last| incompatible.get().cloned().unwrap_or(last))?;
         self.next.store(index, Ordering::SeqCst);
         Ok(connection)
     }

@@ -40,14 +40,10 @@ pub fn parse_export_line(line: &str) -> Option<(Bytes, Bytes)> {
     }
 
     let object: Value = serde_json::from_str(line).ok()?;
-
-    // Builds from before 0.1 marked base64 in this way, and it would be stored as text.
-    if ["key_encoding", "value_encoding"].iter().any(|mark| object.get(mark).is_some()) {
-        return None;
-    }
-
     let field = |name: &str| match object.get(format!("{name}_base64")) {
         Some(encoded) => BASE64_STANDARD.decode(encoded.as_str()?).ok().map(Bytes::from),
+        // Builds from before 0.1 marked base64 in this way, and it would be stored as text.
+        None if object.get(format!("{name}_encoding")).is_some() => None,
         None => Some(object.get(name)?.as_str()?.to_owned().into()),
     };
     field("key").zip(field("value"))

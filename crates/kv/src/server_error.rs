@@ -12,11 +12,17 @@ pub(crate) enum ServerError {
     /// `server` is a description such as "the coordinator at cdw:7000".
     #[error("{server}: {cause}")]
     Failed { server: String, cause: RpcError },
+    #[error("{server} runs an incompatible release: {cause}")]
+    Incompatible { server: String, cause: RpcError },
 }
 
 impl ServerError {
     pub(crate) fn at(role: &str, address: &str, cause: RpcError) -> Self {
-        Self::Failed { server: format!("{role} at {address}"), cause }
+        let server = format!("{role} at {address}");
+        if cause.is_incompatible() {
+            return Self::Incompatible { server, cause };
+        }
+        Self::Failed { server, cause }
     }
 
     pub(crate) fn of_primary(shard: ShardId, cause: impl Into<RpcError>) -> Self {

@@ -38,7 +38,7 @@ pub enum CodecError {
     #[error(
         "it was written by {} release: its version is {found}, but this release reads only \
          version {known}",
-        if found > known { "a newer" } else { "an older" }
+        if found > known { "a newer or a development" } else { "an older" }
     )]
     UnknownVersion {
         /// The version in the bytes.

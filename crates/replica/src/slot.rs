@@ -29,7 +29,7 @@ pub enum SlotError {
     /// The slot is corrupt, or belongs to another kind of file.
     #[error("it is corrupt ({0})")]
     Corrupt(&'static str),
-    /// The slot is intact, but has this other version.
+    /// The slot is intact, but has this other version. It is 0 for a build from before 0.1.
     #[error("it was written by a newer or an older release, with version {0}")]
     UnknownVersion(u16),
 }
@@ -70,6 +70,10 @@ impl SlotFormat {
 
         body.truncate(length);
         if checksum(&checked, &body) != sum {
+            // The first builds left the rest of the head out of the checksum, under the same version.
+            if checksum(&generation.to_le_bytes(), &body) == sum {
+                return Err(SlotError::UnknownVersion(0));
+            }
             return Err(SlotError::Corrupt("checksum"));
         }
         if version != self.version {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_net::{RefusalReason, Role};
-use outrigger_node::Error;
+use outrigger_node::{Error, ErrorKind};
 use outrigger_replica::internals::Denial;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::task::JoinSet;
@@ -37,7 +37,7 @@ pub(crate) async fn ask_coordinator_once(
 
 /// What to do about a process whose messages this program cannot read, or that cannot read ours.
 pub(super) const INCOMPATIBLE_ADVICE: &str =
-    "it runs an incompatible release, so use the program of that release, or upgrade it";
+    "upgrade the incompatible release, or use the program of that release";
 
 /// A request to one address that has failed.
 struct Failure {
@@ -49,6 +49,9 @@ impl Failure {
     fn cause(&self) -> String {
         match self.kind {
             FailureKind::Agent => "it is an agent".to_owned(),
+            FailureKind::Incompatible => {
+                format!("it runs an incompatible release ({})", self.error)
+            }
             _ => self.error.to_string(),
         }
     }
@@ -229,7 +232,13 @@ fn no_answer_error(addresses: &str, mut failures: Vec<(Candidate, Failure)>) -> 
     for (candidate, failure) in others {
         causes.push_str(&format!("; {}: {}", candidate.address, failure.cause()));
     }
-    Error::peer(alike.join(", "), WHAT, causes, first.kind.advice())
+
+    let error = Error::peer(alike.join(", "), WHAT, causes, first.kind.advice());
+    if first.kind == FailureKind::Incompatible {
+        error.with_kind(ErrorKind::NewerFormat)
+    } else {
+        error
+    }
 }
 
 /// Asks the coordinator where the replicas of a shard are.

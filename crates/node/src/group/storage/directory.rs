@@ -51,9 +51,9 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     if !vote_dir.exists() && !dir.join(CONTROL[0]).exists() {
         check_names_are_free(dir)?;
     }
+    migration::refuse_unreleased_files(dir)?;
 
     let mut replica_dir = ReplicaDir::lock(dir)?;
-    migration::refuse_unreleased_markers(dir)?;
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
     replica_dir.settle_rebuild(OpenStore::clone(open_store))?;

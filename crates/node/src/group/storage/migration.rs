@@ -5,7 +5,7 @@ use std::path::Path;
 
 use outrigger_net::internals::split_address;
 use outrigger_replica::internals::FileSlots;
-use outrigger_replica::internals::layout::{STORE, VOTE};
+use outrigger_replica::internals::layout::VOTE;
 
 use super::directory::{
     NodeFiles, generation_state_slots, read_generation_state, save_generation_state,
@@ -16,19 +16,20 @@ use crate::host::data_dir::remove_entry;
 use crate::release::require_release;
 
 const EARLY_STEM: &str = "standing";
-/// The marker of a state mismatch, in the store of a build from before early 0.1.
-const UNRELEASED_MISMATCH_MARKER: &str = "outrigger-diverged";
+/// A marker of a state mismatch and a vote, where builds from before early 0.1 kept them.
+const UNRELEASED_FILES: [&str; 3] = ["store/outrigger-diverged", "voter-0", "voter-1"];
 
-/// Refuses a state that is known to differ from the group's, but would pass for a sound one.
-pub(super) fn refuse_unreleased_markers(dir: &Path) -> Result<(), Error> {
-    let marker = dir.join(STORE).join(UNRELEASED_MISMATCH_MARKER);
-    if !marker.try_exists().map_err(|cause| Error::file("cannot be read", &marker, cause))? {
-        return Ok(());
+/// Refuses a directory in which this release would overlook a fact, and so take a state that differs
+/// for a sound one, or a vote for a lost one.
+pub(super) fn refuse_unreleased_files(dir: &Path) -> Result<(), Error> {
+    for file in UNRELEASED_FILES.map(|name| dir.join(name)) {
+        if file.try_exists().map_err(|cause| Error::file("cannot be read", &file, cause))? {
+            let cause = "was written by a build from before 0.1, whose nodes cannot be upgraded";
+            let advice = "run that build, and copy the data into a new group";
+            return Err(Error::path(&file, cause, advice).with_kind(ErrorKind::NewerFormat));
+        }
     }
-
-    let cause = "a build from before 0.1 has found that this state differs from the group's";
-    Err(Error::path(&marker, cause, "run that build until it has rebuilt the replica")
-        .with_kind(ErrorKind::NewerFormat))
+    Ok(())
 }
 
 /// Lets a node on port 0 move to the port that it gets. Early 0.1 recorded the address with the 0,
@@ -159,14 +160,16 @@ mod tests {
     }
 
     #[test]
-    fn a_state_mismatch_under_an_unreleased_name_is_not_overlooked() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join(STORE)).unwrap();
-        refuse_unreleased_markers(dir.path()).unwrap();
+    fn a_file_under_an_unreleased_name_is_not_overlooked() {
+        for name in ["store/outrigger-diverged", "voter-0"] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::create_dir(dir.path().join("store")).unwrap();
+            refuse_unreleased_files(dir.path()).unwrap();
 
-        fs::write(dir.path().join("store/outrigger-diverged"), "").unwrap();
-        let error = refuse_unreleased_markers(dir.path()).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::NewerFormat);
+            fs::write(dir.path().join(name), "").unwrap();
+            let error = refuse_unreleased_files(dir.path()).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::NewerFormat);
+        }
     }
 
     #[test]

@@ -7,8 +7,10 @@
 use std::path::Path;
 
 use outrigger_replica::StoreError;
+use outrigger_replica::internals::layout::RELEASE;
 use serde::de::DeserializeOwned;
 
+use crate::release::require_release;
 use crate::state_machine::in_memory::State;
 use crate::state_machine::snapshot_file::SnapshotFile;
 use crate::state_machine::store::Progress;
@@ -39,9 +41,18 @@ impl InMemorySnapshot {
         Ok(machine)
     }
 
-    /// Returns the commands that the state contains. Files that were not made from it lack them.
-    pub(super) fn into_progress(self) -> Result<Progress, StoreError> {
-        self.progress.ok_or_else(|| StoreError::other("`convert` has not decoded the snapshot"))
+    /// Prepares the replacement of the snapshot in `store_dir`, and returns the commands that the
+    /// converted files contain.
+    pub(super) fn finish(self, store_dir: &Path) -> Result<Progress, StoreError> {
+        let progress = self.progress.ok_or("`convert` has not decoded the snapshot");
+        let progress = progress.map_err(StoreError::other)?;
+
+        // ORDER: older releases refuse the data directory first, because they would delete both
+        // snapshots if they found them between the two renames. A staged copy has no release.
+        if let Some(data_dir) = store_dir.parent().filter(|parent| parent.join(RELEASE).exists()) {
+            require_release(data_dir).map_err(StoreError::other)?;
+        }
+        Ok(progress)
     }
 }
 

@@ -146,7 +146,7 @@ impl SnapshotFiles {
             let mut earlier = InMemorySnapshot::open(dir, state_version)?;
             files.replace(|new| {
                 convert(&mut earlier, new)?;
-                earlier.into_progress()
+                earlier.finish(dir)
             })?;
         }
 

@@ -24,6 +24,7 @@ use std::time::SystemTime;
 use clap::Args;
 use outrigger_cluster::internals::ArchiveReport;
 use outrigger_cluster::internals::admin::{ClusterState, Diagnostics};
+use outrigger_node::ErrorKind;
 use serde_json::{Map, Value, json};
 
 use self::findings::{Assessment, Finding, Level};
@@ -145,6 +146,10 @@ impl State {
         let view = self.view.chosen();
         let state = match client.state().await {
             Ok(state) => state,
+            // The coordinator has answered, and its agents would not be understood either.
+            Err(Error::Library(error)) if error.kind() == ErrorKind::NewerFormat => {
+                return Err(error.into());
+            }
             Err(error) => {
                 without_coordinator::print(client, client.address.agents()).await?;
                 return Err(error);
