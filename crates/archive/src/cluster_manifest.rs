@@ -65,7 +65,7 @@ pub struct Layout {
 
 impl Layout {
     /// Returns a value that changes whenever shards are added or rows move. A recovered catalog has
-    /// the same one.
+    /// the same one. A second site stores it, so the hash is a format.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let Some(map) = &self.map else { return 0 };
@@ -73,13 +73,6 @@ impl Layout {
         // The map of an embedder's program is empty, so only the shards tell its layouts apart.
         let shards: Vec<_> = self.shards.iter().flat_map(|shard| shard.to_le_bytes()).collect();
         xxh3_64_with_seed(&map.value, xxh3_64(&shards))
-    }
-
-    /// Returns whether a stored [fingerprint](Self::fingerprint) names this layout. A second site
-    /// keeps one in its catalog, so the hash is a format.
-    #[must_use]
-    pub fn has_fingerprint(&self, stored: u64) -> bool {
-        stored == self.fingerprint() || Some(stored) == crate::migration::layout_fingerprint(self)
     }
 }
 
@@ -229,10 +222,6 @@ impl Checked for ClusterManifest {
             return Err("has more shards than a cluster can have");
         }
         Ok(())
-    }
-
-    fn decode_earlier(plain: &[u8]) -> Option<(u64, Self)> {
-        crate::migration::cluster_manifest(plain)
     }
 }
 

@@ -24,12 +24,15 @@ const SKIPPABLE_FRAME: u32 = 0x184D_2A50;
 pub(crate) type Flaw = &'static str;
 
 /// A document that changes by compare-and-swap.
-pub(crate) trait Checked: Serialize + DeserializeOwned {
+pub(crate) trait Checked: Migrated + Serialize + DeserializeOwned {
     /// Checks the invariants that readers rely on to bound their work.
     fn check(&self) -> std::result::Result<(), Flaw>;
+}
 
+/// The earlier layouts of a document, which the module `migration` describes.
+pub(crate) trait Migrated: Sized {
     /// Decodes the document with its revision, if its bytes fit an earlier layout than the current
-    /// one. See [`crate::migration`].
+    /// one.
     fn decode_earlier(_plain: &[u8]) -> Option<(u64, Self)> {
         None
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, name_hash};
-use crate::document::{Checked, Flaw};
+use crate::document::{Checked, Flaw, Migrated};
 use crate::error::{ArchiveError, Result};
 use crate::target::Time;
 use crate::verification::{Depth, Verification, check};
@@ -34,6 +34,8 @@ pub(crate) struct HealthRecord {
     /// The subset of those losses that an administrator has accepted.
     accepted: BTreeSet<u64>,
 }
+
+impl Migrated for HealthRecord {}
 
 impl Checked for HealthRecord {
     fn check(&self) -> std::result::Result<(), Flaw> {

@@ -74,10 +74,6 @@ impl Checked for Manifest {
 
         Ok(())
     }
-
-    fn decode_earlier(plain: &[u8]) -> Option<(u64, Self)> {
-        crate::migration::shard_manifest(plain)
-    }
 }
 
 impl Manifest {

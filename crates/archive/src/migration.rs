@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clock::Uptime;
 use crate::cluster_manifest::{ClusterManifest, Layout, Period};
-use crate::document::parse_exactly;
+use crate::document::{Migrated, parse_exactly};
 use crate::manifest::Manifest;
 use crate::target::Time;
 use crate::timeline::Position;
@@ -28,32 +28,36 @@ type BeforeUploader =
 const SOME: u8 = 1;
 const EMPTY_SET: u8 = 0;
 
-/// Decodes an early manifest of a shard, whose `uploader` was a bare id.
-pub(crate) fn shard_manifest(plain: &[u8]) -> Option<(u64, Manifest)> {
-    let (_, rest) = postcard::take_from_bytes::<BeforeUploader>(plain).ok()?;
+impl Migrated for Manifest {
+    /// Decodes an early manifest of a shard, whose `uploader` was a bare id.
+    fn decode_earlier(plain: &[u8]) -> Option<(u64, Self)> {
+        let (_, rest) = postcard::take_from_bytes::<BeforeUploader>(plain).ok()?;
 
-    // Zero meant that there was none. That is also the encoding of `None`, so the layouts agree.
-    if rest.first() == Some(&0) {
-        return None;
+        // Zero meant that there was none. That is also the encoding of `None`, so the layouts agree.
+        if rest.first() == Some(&0) {
+            return None;
+        }
+        parse_exactly(&[plain.strip_suffix(rest)?, &[SOME], rest].concat()).ok()
     }
-    parse_exactly(&[plain.strip_suffix(rest)?, &[SOME], rest].concat()).ok()
 }
 
-/// Decodes an early manifest of a cluster, which ended before `uncut_shards`.
-pub(crate) fn cluster_manifest(plain: &[u8]) -> Option<(u64, ClusterManifest)> {
-    let (revision, mut manifest): (u64, ClusterManifest) =
-        parse_exactly(&[plain, &[EMPTY_SET]].concat()).ok()?;
+impl Migrated for ClusterManifest {
+    /// Decodes an early manifest of a cluster, which ended before `uncut_shards`.
+    fn decode_earlier(plain: &[u8]) -> Option<(u64, Self)> {
+        let (revision, mut manifest): (u64, Self) =
+            parse_exactly(&[plain, &[EMPTY_SET]].concat()).ok()?;
 
-    // The expansion of an embedder's cluster began no new period, so the layout lacks the added
-    // shards, and a restore would leave their data out. The last cut has them.
-    for period in manifest.periods.iter_mut().filter(|period| is_embedders(&period.layout)) {
-        period.layout.shards.extend(period.last.positions.keys());
+        // The expansion of an embedder's cluster began no new period, so the layout lacks the added
+        // shards, and a restore would leave their data out. The last cut has them.
+        for period in manifest.periods.iter_mut().filter(|period| is_embedders(&period.layout)) {
+            period.layout.shards.extend(period.last.positions.keys());
+        }
+        Some((revision, manifest))
     }
-    Some((revision, manifest))
 }
 
-/// Splits the periods that [`cluster_manifest`] has widened, so that the times before a shard was
-/// added can be restored without it. Only the shards' own manifests have those times.
+/// Splits the periods that were widened when they were decoded, so that the times before a
+/// shard was added can be restored without it. Only the shards' own manifests have those times.
 pub(crate) fn split_at_expansions(cluster: &mut ClusterManifest, shards: &BTreeMap<i32, Manifest>) {
     for mut period in std::mem::take(&mut cluster.periods) {
         let mut additions = BTreeSet::new();
@@ -101,9 +105,14 @@ const fn is_embedders(layout: &Layout) -> bool {
     layout.map.is_some() && !layout.is_key_value
 }
 
-/// Returns the fingerprint by which an early second site names a layout of its source. It covered
-/// only the map, which identifies a layout of the key-value store. No other cluster is followed.
-pub(crate) fn layout_fingerprint(layout: &Layout) -> Option<u64> {
-    let map = layout.map.as_ref().filter(|_| layout.is_key_value)?;
-    Some(xxh3_64(&map.value))
+impl Layout {
+    /// Returns whether the [fingerprint](Self::fingerprint) that a second site has stored names this
+    /// layout.
+    #[must_use]
+    pub fn has_fingerprint(&self, stored: u64) -> bool {
+        // The early hash covered only the map, which identifies a layout of the key-value store. No
+        // other cluster is followed.
+        let map = self.map.as_ref().filter(|_| self.is_key_value);
+        stored == self.fingerprint() || map.is_some_and(|map| stored == xxh3_64(&map.value))
+    }
 }

@@ -25,7 +25,7 @@ use crate::daemon::heartbeat_auth::{Direction, HeartbeatKey};
 use crate::daemon::known_addresses::Names;
 use crate::failover::detect::DiskVerdict;
 use crate::failover::heartbeat::DATAGRAM_BYTES;
-use crate::migration::Stored;
+use crate::stored::Stored;
 use crate::{admin, small_file};
 
 /// Returns the formats that come from another process.

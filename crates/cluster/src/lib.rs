@@ -34,6 +34,7 @@ mod migration;
 mod placement;
 mod service;
 mod small_file;
+mod stored;
 mod timers;
 
 pub use client::locator::{BlockingLocator, Locator};

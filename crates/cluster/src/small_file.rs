@@ -11,7 +11,7 @@ use outrigger_replica::internals::{SlotError, SlotFormat};
 use outrigger_wal::internals::disk::{replace, write_private};
 use serde::Serialize;
 
-use crate::migration::{self, Stored};
+use crate::stored::{self, Stored};
 
 const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORJ\r\n\x1a\n", version: 1 };
 const CODEC: Codec = Codec { version: 1 };
@@ -53,7 +53,7 @@ pub(crate) fn decode<T: Stored>(bytes: &Bytes) -> Result<T, Error> {
     })?;
 
     // The checksum is right, so this is not corruption.
-    migration::decode(CODEC, &body).map_err(of_other_release)
+    stored::decode(CODEC, &body).map_err(of_other_release)
 }
 
 fn of_other_release(cause: impl std::fmt::Display) -> Error {

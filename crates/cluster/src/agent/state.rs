@@ -75,6 +75,6 @@ impl Encoding for AgentState {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        crate::migration::decode(CODEC, bytes)
+        crate::stored::decode(CODEC, bytes)
     }
 }

@@ -84,6 +84,6 @@ impl Encoding for CatalogBackup {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        crate::migration::decode_compressed(CODEC, bytes)
+        crate::stored::decode_compressed(CODEC, bytes)
     }
 }

@@ -36,5 +36,5 @@ pub(crate) fn encode_within(mut state: CatalogState) -> Result<Bytes, CodecError
 
 /// Returns the state in a body, and the LSN up to which it has applied the log.
 pub(crate) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
-    crate::migration::decode_compressed(CODEC, body)
+    crate::stored::decode_compressed(CODEC, body)
 }

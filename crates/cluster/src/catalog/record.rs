@@ -176,6 +176,6 @@ impl Encoding for Record {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        crate::migration::decode(CODEC, bytes)
+        crate::stored::decode(CODEC, bytes)
     }
 }

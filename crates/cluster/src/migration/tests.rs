@@ -3,6 +3,7 @@
 use std::num::NonZeroU64;
 
 use ciborium::cbor;
+use outrigger_net::CodecError;
 use outrigger_net::internals::rpc::Encoding;
 
 use super::*;

@@ -45,7 +45,13 @@ impl NodeCore {
         };
 
         let mut step = match self.options.join {
-            Some(join) => seed_step(&self.describe(), &others, join.group, self.options.rules),
+            Some(join) => seed_step(
+                &self.describe(),
+                &others,
+                &self.incompatible_peers(),
+                join.group,
+                self.options.rules,
+            ),
             None => entry_step(&self.describe(), &others),
         };
         let Phase::Bootstrap(entry) = &mut self.phase else { return };

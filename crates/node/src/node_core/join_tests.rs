@@ -91,7 +91,7 @@ fn refusal(step: &EntryStep) -> Option<JoinRefusal> {
 
 #[test]
 fn only_the_first_seed_bootstraps_alone_and_only_if_every_seed_is_empty() {
-    let step = |me: &Description, others: Survey| seed_step(me, &others, None, Rules::all());
+    let step = |me: &Description, others: Survey| seed_step(me, &others, &[], None, Rules::all());
     let bootstraps = |step| matches!(step, EntryStep::Bootstrap { .. });
     let [a, b, c] = ["a", "b", "c"].map(joiner);
 
@@ -101,7 +101,7 @@ fn only_the_first_seed_bootstraps_alone_and_only_if_every_seed_is_empty() {
     assert!(!bootstraps(step(&a, survey([b.clone()]))), "c may be a survivor");
     assert!(!bootstraps(step(&a, survey([b.clone(), member("c", 2, true)]))));
 
-    let named = seed_step(&a, &survey([b.clone(), c.clone()]), Some(GROUP), Rules::all());
+    let named = seed_step(&a, &survey([b.clone(), c.clone()]), &[], Some(GROUP), Rules::all());
     assert!(!bootstraps(named), "a new group would have another id");
 
     let mut rival = c;
@@ -115,7 +115,7 @@ fn a_seed_is_not_its_own_second_seed() {
     me.terms.peers = ["a", "alias"].map(str::to_owned).to_vec();
     let others = Survey::from([("alias".to_owned(), me.clone())]);
 
-    let step = seed_step(&me, &others, None, Rules::all());
+    let step = seed_step(&me, &others, &[], None, Rules::all());
     assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
 }
 
@@ -123,7 +123,7 @@ fn a_seed_is_not_its_own_second_seed() {
 fn no_node_suggests_a_bootstrap_while_a_seed_is_silent() {
     for address in ["a", "d"] {
         let me = Description { wants_bootstrap: false, ..joiner(address) };
-        let step = seed_step(&me, &survey([joiner("b")]), None, Rules::all());
+        let step = seed_step(&me, &survey([joiner("b")]), &[], None, Rules::all());
         let (EntryStep::Wait(reason) | EntryStep::Blocked(reason)) = step else { panic!() };
         assert!(reason.contains("c does not answer") && !reason.contains("init"), "{reason}");
     }
@@ -217,7 +217,7 @@ fn a_failed_handshake_is_reported_until_it_succeeds_or_no_longer_recurs() {
 #[test]
 fn a_node_that_joins_accepts_no_bootstrap_that_names_it() {
     let named = Description { join: Some(MemberKind::Replica), ..empty("b", 1) };
-    let step = seed_step(&named, &survey([member("a", 1, false)]), None, Rules::all());
+    let step = seed_step(&named, &survey([member("a", 1, false)]), &[], None, Rules::all());
     assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
 }
 
@@ -227,13 +227,13 @@ fn an_empty_node_joins_neither_of_two_groups_and_no_other_than_the_named_one() {
     let other = survey([primary("b", 2)]);
 
     for (rules, is_enforced) in [(Rules::all(), true), (Rules::without(Rule::S14Group), false)] {
-        let unnamed = refusal(&seed_step(&joiner("d"), &both, None, rules));
+        let unnamed = refusal(&seed_step(&joiner("d"), &both, &[], None, rules));
         assert_eq!(unnamed, is_enforced.then_some(JoinRefusal::SeveralGroups));
-        let named = refusal(&seed_step(&joiner("d"), &other, Some(GROUP), rules));
+        let named = refusal(&seed_step(&joiner("d"), &other, &[], Some(GROUP), rules));
         assert_eq!(named, is_enforced.then_some(JoinRefusal::WrongGroup));
     }
 
-    let step = seed_step(&joiner("d"), &both, Some(GROUP), Rules::all());
+    let step = seed_step(&joiner("d"), &both, &[], Some(GROUP), Rules::all());
     assert_eq!(step, EntryStep::Apply { group: GROUP, accepted: first(1), removals_seen: 0 });
 }
 
@@ -242,7 +242,7 @@ fn a_group_that_no_seed_belongs_to_gets_back_only_its_own_address() {
     let step = |address| {
         let mut me = joiner(address);
         me.terms.peers = vec!["gone".to_owned()];
-        seed_step(&me, &survey([primary("a", 1)]), Some(GROUP), Rules::all())
+        seed_step(&me, &survey([primary("a", 1)]), &[], Some(GROUP), Rules::all())
     };
     assert!(matches!(step("b"), EntryStep::Join { .. }));
     assert!(matches!(step("d"), EntryStep::Blocked(_)));
@@ -255,7 +255,7 @@ fn a_group_that_knows_no_seed_does_not_get_the_node_that_has_inherited_an_addres
     let step = |seed: &str, rules| {
         let mut me = joiner("b");
         me.terms.peers = vec![seed.to_owned()];
-        seed_step(&me, &survey([introducer.clone()]), None, rules)
+        seed_step(&me, &survey([introducer.clone()]), &[], None, rules)
     };
 
     // The node's seed is silent, or the node is to bootstrap a group of its own.
@@ -272,7 +272,7 @@ fn a_group_that_knows_no_seed_does_not_get_the_node_that_has_inherited_an_addres
 #[test]
 fn an_empty_node_waits_for_a_primary_that_knows_the_count_of_removals() {
     let deposed = Description { removals: None, ..primary("a", 1) };
-    let step = seed_step(&joiner("d"), &survey([deposed]), None, Rules::all());
+    let step = seed_step(&joiner("d"), &survey([deposed]), &[], None, Rules::all());
     assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
 }
 

@@ -19,6 +19,7 @@ use outrigger_wal::ClusterId;
 use super::bootstrap::{EntryStep, first_value, incompatibility, join_step, lost_vote};
 use super::conditions::JoinRefusal;
 use super::description::{Description, Survey};
+use super::handshake_errors::explain_silence;
 
 /// The settings of a node that adds itself to a group, and lets other nodes do so.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,6 +37,7 @@ pub(super) const NOT_ACCEPTED: &str = "the primary accepts no node that adds its
 pub(super) fn seed_step(
     me: &Description,
     others: &Survey,
+    incompatible_peers: &[String],
     named: Option<ClusterId>,
     rules: Rules,
 ) -> EntryStep {
@@ -54,7 +56,7 @@ pub(super) fn seed_step(
         ),
         (Some(wanted), None) => EntryStep::Blocked(format!(
             "this node waits for a node of group {wanted}: {}",
-            explain_seeds(me, others)
+            explain_seeds(me, others, incompatible_peers)
         )),
         (None, Some((group, address))) => match groups.next() {
             Some((other, other_address)) if rules.enforces(Rule::S14Group) => EntryStep::Refused(
@@ -76,7 +78,7 @@ pub(super) fn seed_step(
             }
             _ => group_step(me, others, group),
         },
-        (None, None) => bootstrap_step(me, others, rules),
+        (None, None) => bootstrap_step(me, others, incompatible_peers, rules),
     }
 }
 
@@ -159,7 +161,12 @@ fn group_step(me: &Description, others: &Survey, group: ClusterId) -> EntryStep 
 }
 
 /// Decides the next step while no node that answers belongs to a group.
-fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep {
+fn bootstrap_step(
+    me: &Description,
+    others: &Survey,
+    incompatible_peers: &[String],
+    rules: Rules,
+) -> EntryStep {
     let seeds = &me.terms.peers;
     let is_first = seeds.first() == Some(&me.address) && me.join == Some(MemberKind::Replica);
     let is_bystander = !is_first && rules.enforces(Rule::S14NoBootstrap);
@@ -168,7 +175,7 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
     let has_silent_seed =
         seeds.iter().any(|seed| *seed != me.address && !others.contains_key(seed));
     if is_bystander && has_silent_seed {
-        let seeds = explain_seeds(me, others);
+        let seeds = explain_seeds(me, others, incompatible_peers);
         return EntryStep::Blocked(format!(
             "this node cannot start a group, and waits to join that of its seeds: {seeds}"
         ));
@@ -177,7 +184,7 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
         return EntryStep::Blocked(format!(
             "this node only joins a group, which its first seed has to bootstrap as a replica \
              (`init`): {}",
-            explain_seeds(me, others)
+            explain_seeds(me, others, incompatible_peers)
         ));
     }
 
@@ -197,7 +204,7 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
     }
 
     if has_silent_seed {
-        let seeds = explain_seeds(me, others);
+        let seeds = explain_seeds(me, others, incompatible_peers);
         return EntryStep::Wait(format!("this node needs an answer from every seed: {seeds}"));
     }
     if !me.wants_bootstrap {
@@ -209,11 +216,14 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
 }
 
 /// Describes the other seeds, of which none belongs to a group.
-fn explain_seeds(me: &Description, others: &Survey) -> String {
+fn explain_seeds(me: &Description, others: &Survey, incompatible_peers: &[String]) -> String {
     let mut states = Vec::new();
     for seed in me.terms.peers.iter().filter(|seed| **seed != me.address) {
-        let state = if others.contains_key(seed) { "is empty" } else { "gives no usable answer" };
-        states.push(format!("{seed} {state}"));
+        if others.contains_key(seed) {
+            states.push(format!("{seed} is empty"));
+        } else {
+            states.push(explain_silence(seed, incompatible_peers));
+        }
     }
 
     if states.is_empty() { "it has no seed but itself".to_owned() } else { states.join(", ") }
