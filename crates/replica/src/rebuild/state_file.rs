@@ -100,7 +100,10 @@ impl RebuildState {
             SlotError::UnknownVersion(found) => RebuildError::UnknownStateFile(found),
             SlotError::Corrupt(_) => RebuildError::CorruptStateFile,
         })?;
-        Self::decode_body(&mut FieldReader::new(&body)).map_err(|_| RebuildError::CorruptStateFile)
+
+        // The checksum is right, so this is not corruption.
+        Self::decode_body(&mut FieldReader::new(&body))
+            .map_err(|_| RebuildError::UnknownStateFile(FORMAT.version))
     }
 
     fn decode_body(fields: &mut FieldReader<'_>) -> Result<Self, CodecError> {

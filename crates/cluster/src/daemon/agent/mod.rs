@@ -207,7 +207,7 @@ impl AgentLoop {
         let (sender, queue) = unbounded_channel();
         let events = EventSender(sender);
         let children = ChildProcesses::new(config, die_with_agent, events.clone());
-        let voter = AgentVoter::open(dir);
+        let voter = AgentVoter::open(dir)?;
         let mut machine = Machine::open(dir, &config.listen, &state, certificates.client())?;
 
         // ORDER: this release has understood the files, and has not changed them yet.

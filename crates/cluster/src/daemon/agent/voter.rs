@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_net::CodecError;
 use outrigger_net::internals::rpc::{Encoding, Reply, RpcClient};
+use outrigger_node::Error;
 use outrigger_node::internals::{VoterHost, vote_slots};
 use outrigger_replica::internals::voters::{
     Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
@@ -61,10 +62,16 @@ pub(super) struct AgentVoter {
 
 impl AgentVoter {
     /// Opens the voter, if there is one. It votes only after [`Self::catch_up`].
-    pub(super) fn open(dir: &Path) -> Self {
+    ///
+    /// # Errors
+    /// Another release wrote the vote. It is intact, so it must not be replaced like a corrupt one.
+    pub(super) fn open(dir: &Path) -> Result<Self, Error> {
         let file = VoterFile::open(vote_slots(dir), Rules::all());
         match &file {
             Ok(_) => {}
+            Err(error @ (ConfigError::UnknownVersion { .. } | ConfigError::Unreadable { .. })) => {
+                return Err(Error::at(dir, error.clone()));
+            }
             Err(ConfigError::VoterLost { .. }) => tracing::info!("this agent has no vote yet"),
             Err(error) => tracing::error!(
                 %error,
@@ -74,7 +81,7 @@ impl AgentVoter {
         }
 
         let waiting = file.is_ok().then(Vec::new);
-        Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting }
+        Ok(Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting })
     }
 
     pub(super) fn acceptor(&self) -> Option<&Acceptor> {
@@ -194,5 +201,23 @@ fn claimed_epoch(request: &PaxosRequest) -> Option<u64> {
         PaxosRequest::Prepare { epoch } => Some(epoch.number),
         PaxosRequest::Accept { value } => Some(value.config.epoch.number),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_replica::internals::{DualSlotFile, FileKind};
+
+    use super::*;
+
+    #[test]
+    fn a_vote_of_another_release_is_not_taken_for_a_lost_one() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(AgentVoter::open(dir.path()).unwrap().acceptor().is_none());
+
+        let (mut file, _) = DualSlotFile::open(vote_slots(dir.path()), FileKind::Voter).unwrap();
+        file.save(&Bytes::from_static(&[1, 0xa0])).unwrap();
+        let error = AgentVoter::open(dir.path()).err().unwrap();
+        assert_eq!(error.kind(), outrigger_node::ErrorKind::NewerFormat, "{error}");
     }
 }

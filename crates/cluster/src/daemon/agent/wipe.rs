@@ -66,7 +66,7 @@ impl AgentLoop {
         remove_entry(&dir.join(machine::FILE_NAME))?;
         known_addresses::forget_retired(dir)?;
 
-        self.voter = AgentVoter::open(dir);
+        self.voter = AgentVoter::open(dir)?;
         self.machine =
             Machine::open(dir, &self.config.listen, &AgentState::default(), self.client.clone())?;
         Ok(())
