@@ -16,6 +16,7 @@ import argparse
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import time
 import traceback
@@ -134,6 +135,8 @@ def add(options):
     corpus_file.write(corpus.path, manifest, dict(zip(names, packed)))
     if commit not in releases:
         RELEASES.write_text("".join(f"{release}\n" for release in [*releases, commit]))
+    if options.corpora == CORPORA:
+        subprocess.run([sys.executable, ".ci/released", "add"], cwd=builds.REPOSITORY, check=True)
     print(f"wrote {corpus.path}, {corpus.path.stat().st_size / 1e6:.1f} MB; now run `check`")
 
 
