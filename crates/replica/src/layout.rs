@@ -55,8 +55,8 @@ pub const RELEASE_NEW: &str = "release-new";
 /// What a node keeps apart from its replica.
 pub const VOTE: &str = "vote";
 
-/// The entries of [`VOTE`](super::VOTE). No [`Cleanup`] touches them, because a node that has
-/// forgotten its promises or its fence could help a deposed primary to commit.
+/// The entries of `vote/`. No cleanup touches them, because a node that has forgotten its promises
+/// or its fence could help a deposed primary to commit.
 pub mod vote {
     /// The stem of the vote's two slots.
     pub const VOTER: &str = "voter";
