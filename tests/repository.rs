@@ -57,8 +57,9 @@ const MAY_RENAME: [&str; 6] = [
     "crates/sim/",
 ];
 
-/// The pages on which every claim names its tests.
-const CLAIMS: [&str; 2] = ["SECURITY.md", "docs/design/evidence.md"];
+/// The only page that names tests.
+const EVIDENCE_PATH: &str = "docs/design/evidence.md";
+const EVIDENCE: &str = include_str!("../docs/design/evidence.md");
 
 struct File {
     /// Relative to the root of the tree.
@@ -427,55 +428,92 @@ fn every_claim_names_a_test_that_exists() {
     let known = tests_and_parts();
     let mut violations = Vec::new();
 
-    for page in CLAIMS {
-        let mut is_in_table_of_claims = false;
-        for line in fs::read_to_string(root().join(page)).unwrap().lines() {
-            // On these pages, only tests have names of five words or more.
-            let mut names: BTreeSet<_> =
-                in_backquotes(line).filter(|name| name.matches('_').count() >= 4).collect();
+    let mut is_in_table_of_claims = false;
+    for line in EVIDENCE.lines() {
+        // On this page, only tests have names of five words or more.
+        let mut names: BTreeSet<_> =
+            in_backquotes(line).filter(|name| name.matches('_').count() >= 4).collect();
 
-            if line.ends_with("| tests |") {
-                is_in_table_of_claims = true;
-            } else if !line.starts_with('|') {
-                is_in_table_of_claims = false;
-            } else if is_in_table_of_claims && !line.starts_with("|-") {
-                let last_cell = line.rsplit('|').nth(1).unwrap_or_default();
-                if !last_cell.contains('`') {
-                    violations.push(format!("{page}: a claim names no test: {line}"));
-                }
-                names.extend(in_backquotes(last_cell));
+        if line.ends_with("| tests |") {
+            is_in_table_of_claims = true;
+        } else if !line.starts_with('|') {
+            is_in_table_of_claims = false;
+        } else if is_in_table_of_claims && !line.starts_with("|-") {
+            let last_cell = line.rsplit('|').nth(1).unwrap_or_default();
+            if !last_cell.contains('`') {
+                violations.push(format!("{EVIDENCE_PATH}: a claim names no test: {line}"));
             }
+            names.extend(in_backquotes(last_cell));
+        }
 
-            for name in names {
-                if !known.contains(name) {
-                    violations.push(format!("{page}: there is no test {name}"));
-                }
+        for name in names {
+            if !known.contains(name) {
+                violations.push(format!("{EVIDENCE_PATH}: there is no test {name}"));
             }
         }
     }
     assert_none(&violations);
 }
 
-/// Returns the section "Guarantees" of a page, with its subsections.
-fn guarantees_section(page: &str) -> &str {
-    let (_, rest) = page.split_once("\n## Guarantees\n").unwrap();
+/// Names on other pages would distract their readers, and nothing would check that they exist.
+#[test]
+fn only_the_evidence_names_tests() {
+    let example =
+        ("CONTRIBUTING.md", "acknowledged_records_survive_a_power_cut_at_every_operation");
+
+    // The parts of the CI scripts have shorter names, most of which are ordinary words.
+    let mut tests = tests_and_parts();
+    tests.retain(|name| name.matches('_').count() >= 2);
+
+    let mut violations = Vec::new();
+    for page in files(".md").iter().filter(|page| page.path != EVIDENCE_PATH) {
+        for word in page.text.split(|character| !is_name_char(character)) {
+            if tests.contains(word) && (page.path.as_str(), word) != example {
+                violations.push(format!("{}: move {word} to {EVIDENCE_PATH}", page.path));
+            }
+        }
+    }
+    assert_none(&violations);
+}
+
+/// Returns a section of a page, with its subsections.
+fn section<'a>(page: &'a str, heading: &str) -> &'a str {
+    let (_, rest) = page.split_once(&format!("\n## {heading}\n")).unwrap();
     rest.split("\n## ").next().unwrap()
+}
+
+/// Returns the first column of each table whose first column has one of these headers.
+fn first_columns<'a>(text: &'a str, headers: &[&str]) -> Vec<&'a str> {
+    let mut column = Vec::new();
+    for paragraph in text.split("\n\n") {
+        let rows = paragraph.lines().filter_map(|line| line.strip_prefix("| "));
+        let mut cells = rows.map(|row| row.split('|').next().unwrap().trim());
+        if cells.next().is_some_and(|header| headers.contains(&header)) {
+            column.extend(cells);
+        }
+    }
+    column
 }
 
 #[test]
 fn every_guarantee_has_a_row_of_evidence() {
-    let promised: Vec<_> = guarantees_section(include_str!("../docs/design/guarantees.md"))
+    let promised: Vec<_> = section(include_str!("../docs/design/guarantees.md"), "Guarantees")
         .lines()
         .filter_map(|line| line.strip_prefix("- "))
         .map(|item| item.split("**").nth(1).expect("a guarantee starts with a bold title"))
         .collect();
-
-    let tested: Vec<_> = guarantees_section(include_str!("../docs/design/evidence.md"))
-        .lines()
-        .filter(|line| line.starts_with("| ") && !line.ends_with("| tests |"))
-        .map(|row| row.split('|').nth(1).unwrap().trim())
-        .collect();
+    let tested = first_columns(section(EVIDENCE, "Guarantees"), &["guarantee"]);
 
     assert!(!promised.is_empty(), "the guarantees are no longer a list");
     assert_eq!(promised, tested);
+}
+
+#[test]
+fn every_security_claim_has_a_row_of_evidence() {
+    let headers = ["subject", "attack"];
+    let claimed = first_columns(include_str!("../SECURITY.md"), &headers);
+    let tested = first_columns(section(EVIDENCE, "Security"), &headers);
+
+    assert!(!claimed.is_empty(), "the claims are no longer in tables");
+    assert_eq!(claimed, tested);
 }

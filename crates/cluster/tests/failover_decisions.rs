@@ -1,4 +1,5 @@
-//! Tests of the failover decision: one for each row of the table in `docs/design/failover.md`.
+//! Tests of the failover decision: the events in `docs/design/failover.md`. Each test has to be
+//! listed in `docs/design/evidence.md`.
 
 use std::time::Duration;
 
