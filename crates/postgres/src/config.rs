@@ -6,12 +6,14 @@ use anyhow::{Context, Result, ensure};
 use outrigger::NodeConfig;
 use serde::Deserialize;
 
+use crate::log::WhenFull;
 use crate::rules::Rule;
 use crate::version;
 
 /// `retain_bytes` is a setting of the library, whose log only repeats what the segments hold.
 const DEFAULTS: &str = "name = 'outrigger'
     max_log_bytes = 8_589_934_592
+    when_full = 'wait'
     retain_bytes = 0";
 
 /// Commands that are commonly used to switch an archive off. The group would treat the log as
@@ -27,6 +29,7 @@ pub(crate) struct Config {
     pub(crate) archive_command: Option<String>,
     /// The budget for PostgreSQL's segments on each node.
     pub(crate) max_log_bytes: u64,
+    pub(crate) when_full: WhenFull,
     /// The address of `/metrics` and `/health`.
     pub(crate) metrics: Option<String>,
     /// The directory with the certificate that commands use.

@@ -29,6 +29,8 @@ pub(crate) enum Rule {
     KeepAcknowledged,
     /// Within the budget, trim only what every listed server has.
     KeepForStandbys,
+    /// At the budget, stop receiving rather than discard log that a listed server lacks.
+    WaitForStandbys,
     /// Send a standby no part of an unfinished record.
     ServeWholeRecords,
 }

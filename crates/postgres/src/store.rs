@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crc32c::crc32c;
 use outrigger::OnDiskStateMachine;
@@ -17,13 +18,14 @@ use outrigger::store::{FingerprintJob, NodeEntries, StoreError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::log::{Command, Log, Receipt, Refusal, Scanner, Server, State, take};
+use crate::log::{Command, Log, Receipt, Refusal, Scanner, Server, State, Waiting, take};
 use crate::version;
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 const STATE_FILE: &str = "state";
-/// The state file has this, its version, the encoded [`Committed`], and a checksum of all three.
+/// The state file has this, its version, the encoded [`Committed`], from version 2 on the encoded
+/// [`Waiting`], and a checksum of all that.
 const STATE_MAGIC: &[u8] = b"outrigger-pg";
 /// The archiver's directory beside the segments. It is no part of the state.
 pub(crate) const ARCHIVE_STATUS: &str = "archive_status";
@@ -268,8 +270,10 @@ impl OnDiskStateMachine for Store {
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>> {
-        let state = postcard::to_stdvec(&self.state()).map_err(StoreError::other)?;
-        Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(state))))
+        let state = self.state();
+        let mut bytes = postcard::to_stdvec(&state).map_err(StoreError::other)?;
+        bytes.extend(encode_waiting(&state).map_err(StoreError::other)?);
+        Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(bytes))))
     }
 
     /// Checks the recent segments. That is how the node finds bit rot, and rebuilds a mirror that
@@ -393,9 +397,23 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> io::Result<File> {
 
 fn write_state(path: &Path, committed: &Committed) -> io::Result<File> {
     let encoded = postcard::to_stdvec(committed).map_err(io::Error::other)?;
-    let mut bytes = [STATE_MAGIC, &version::STATE.to_le_bytes(), &encoded].concat();
+    let waiting = encode_waiting(&committed.state).map_err(io::Error::other)?;
+    let version = if waiting.is_empty() { version::STATE_WITHOUT_WAITING } else { version::STATE };
+
+    let mut bytes = [STATE_MAGIC, &version.to_le_bytes(), &encoded, &waiting].concat();
     bytes.extend(crc32c(&bytes).to_le_bytes());
     write_file(path, &bytes)
+}
+
+/// Returns no bytes for an empty [`Waiting`], so that the state file and the fingerprint equal those
+/// of a node that knows only version 1.
+fn encode_waiting(state: &State) -> postcard::Result<Vec<u8>> {
+    match &state.log {
+        Some(log) if *log.retention.waiting != Waiting::default() => {
+            postcard::to_stdvec(&log.retention.waiting)
+        }
+        _ => Ok(Vec::new()),
+    }
 }
 
 fn read_state(path: &Path) -> Result<Committed> {
@@ -426,13 +444,22 @@ fn decode_state(path: &Path, bytes: &[u8]) -> Result<Committed> {
         Some([low, high, encoded @ ..]) => (u16::from_le_bytes([*low, *high]), encoded),
         _ => (0, content),
     };
-    if found != version::STATE {
+    if !(version::STATE_WITHOUT_WAITING..=version::STATE).contains(&found) {
         return Err(StoreError::other(format_args!(
-            "{} has version {found}, but this program reads version {}; run the release that \
-             wrote it",
+            "{} has version {found}, but this program reads versions {} to {}; run the release \
+             that wrote it",
             path.display(),
+            version::STATE_WITHOUT_WAITING,
             version::STATE
         )));
     }
-    postcard::from_bytes(encoded).map_err(StoreError::other)
+
+    let (mut committed, rest): (Committed, _) =
+        postcard::take_from_bytes(encoded).map_err(StoreError::other)?;
+    if found > version::STATE_WITHOUT_WAITING
+        && let Some(log) = &mut committed.state.log
+    {
+        log.retention.waiting = Arc::new(postcard::from_bytes(rest).map_err(StoreError::other)?);
+    }
+    Ok(committed)
 }

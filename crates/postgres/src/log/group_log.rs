@@ -183,6 +183,7 @@ impl Log {
             self.catch_up = CatchUp::Until(server.flushed);
         }
 
+        self.record_succession(&server.address);
         self.source = Arc::clone(server);
         self.fence = Fence::EarlierTimelines;
     }

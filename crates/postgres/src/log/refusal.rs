@@ -59,8 +59,8 @@ pub(crate) enum Refusal {
     BadBytes { part: String, at: u64 },
 
     #[error(
-        "commits wait, because log that is not archived fills the group's {} MiB; repair the \
-         archive, or raise `max_log_bytes`", budget >> 20
+        "the group receives no more log, because log that its archive or a standby lacks fills its \
+         {} MiB (`max_log_bytes`)", budget >> 20
     )]
     OverBudget { budget: u64 },
 

@@ -16,7 +16,7 @@ use super::group_log::{Fence, Log, Server};
 use super::guarantee::CommitGuarantee;
 use super::history::Branch;
 use super::refusal::Refusal;
-use super::retention::Policy;
+use super::retention::{Policy, WhenFull};
 use super::scanner::Digest;
 use super::switchover_request::{PrimaryTask, SwitchoverRequestChange, SwitchoverRequests};
 use crate::rules::Rule;
@@ -47,7 +47,7 @@ pub(crate) enum Command {
     TakeOverChecked { server: String, outcome: TakeOverCheck },
     /// Records what is in the archive.
     Archived { resets: u32, end: u64, timeline: u32 },
-    /// Records the settings of one node, and forgets those of nodes that are no `members`.
+    /// As [`Self::Declare`] without `when_full`, for a group with a node that knows only version 1.
     Retain { node: String, policy: Policy, members: Vec<String> },
     /// Records the position from which a listed server needs the log.
     Need { resets: u32, server: String, from: u64 },
@@ -55,6 +55,9 @@ pub(crate) enum Command {
     Order(Order),
     /// Opens or closes a switchover request, or records a mirror's claim to it.
     SwitchoverRequest(SwitchoverRequestChange),
+    /// Records the settings of one node, and forgets those of nodes that are no `members`. It needs
+    /// version 2 of the commands.
+    Declare { node: String, policy: Policy, when_full: WhenFull, members: Vec<String> },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -145,6 +148,15 @@ impl State {
                 self.close_session();
             }
             Command::SwitchoverRequest(ref change) => self.switchover_requests.apply(change)?,
+            Command::Declare { ref node, ref policy, when_full, ref members } => {
+                let log = self.log_mut()?;
+                log.declare(node, policy, members);
+                log.record_choice(node, when_full);
+            }
+        }
+
+        if let Some(log) = &mut self.log {
+            log.trim(self.mode);
         }
         Ok(self.receipt())
     }
@@ -178,7 +190,6 @@ impl State {
             self.close_session();
             return Err(refusal);
         }
-        log.trim();
         Ok(())
     }
 
@@ -311,7 +322,13 @@ impl State {
         if let Some(log) = &self.log {
             log.compare_history(server, log.end())?;
             log.check_fence(server)?;
-            log.check_budget()?;
+
+            // A promoted standby may be the one that the group waits for. Only accepting it ends
+            // that wait, because the need of a primary is recorded only once it is the source.
+            let is_successor = server.address != log.source.address;
+            if !is_successor || !log.waits_for_standbys(self.mode) {
+                log.check_budget()?;
+            }
         }
         Ok(())
     }

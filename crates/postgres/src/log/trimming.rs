@@ -4,16 +4,17 @@
 //! All of it is replicated, so every node holds the same files, and a server that is away is not
 //! forgotten when the group restarts or changes its primary.
 //!
-//! When the budget is exhausted, the archive and the standbys are treated differently. Log that is
-//! not archived has no other way into the archive, so the group stops receiving. A standby can
-//! still catch up from its primary, so its log is trimmed, and [`Log::location_of`] reports that it
-//! cannot take over.
+//! When the budget is exhausted, the group trims what its archive has. Without an archive, it trims
+//! what every listed server has. If that frees nothing, the group stops receiving, and commits
+//! wait. With [`WhenFull::Discard`] it trims a standby's log instead, and [`Log::location_of`]
+//! reports that the standby cannot take over.
 
 use std::sync::Arc;
 
 use super::group_log::{Log, Server};
 use super::refusal::Refusal;
-use super::retention::{LogLocation, Policy};
+use super::retention::{LogLocation, Policy, WhenFull};
+use super::state::Mode;
 use crate::rules::Rule;
 
 /// This fraction of the budget is kept even if no known consumer needs it. It is for consumers that
@@ -37,6 +38,15 @@ impl Log {
 
     pub(crate) fn has_archive(&self) -> bool {
         self.retention.policy.as_ref().is_some_and(|policy| policy.has_archive)
+    }
+
+    /// Returns whether the group would stop receiving rather than trim log that a standby lacks. An
+    /// observer never would, because it has no slot that keeps the rest on the primary.
+    pub(crate) fn waits_for_standbys(&self, mode: Option<Mode>) -> bool {
+        mode == Some(Mode::Protect)
+            && !self.has_archive()
+            && self.retention.when_full() == WhenFull::Wait
+            && Rule::WaitForStandbys.holds()
     }
 
     pub(crate) const fn location_of(&self, position: u64) -> LogLocation {
@@ -74,15 +84,46 @@ impl Log {
         Some(server.system.segment(checkpoint.redo).start.max(self.start))
     }
 
-    /// Fails while the budget is used up. An unfinished record does not count, because one that is
-    /// larger than the budget could otherwise never be finished.
+    /// Returns whether recording this need would change nothing.
+    pub(crate) fn has_need(&self, server: &str, from: u64) -> bool {
+        let is_former_source = self.retention.waiting.former_sources.contains_key(server);
+        self.retention.needs.get(server) == Some(&from) && !is_former_source
+    }
+
+    /// Returns the budget if it is used up. An unfinished record does not count, because one that
+    /// is larger than the budget could otherwise never be finished.
+    pub(super) fn exhausted_budget(&self) -> Option<u64> {
+        self.budget().filter(|budget| self.end() - self.start >= *budget)
+    }
+
     pub(super) fn check_budget(&self) -> Result<(), Refusal> {
-        match self.budget() {
-            Some(budget) if self.end() - self.start >= budget => {
-                Err(Refusal::OverBudget { budget })
-            }
-            _ => Ok(()),
+        match self.exhausted_budget() {
+            Some(budget) => Err(Refusal::OverBudget { budget }),
+            None => Ok(()),
         }
+    }
+
+    /// Returns the servers that have to advance before the group receives more log.
+    pub(crate) fn blocking_standbys(&self) -> impl Iterator<Item = &str> {
+        let budget = self.exhausted_budget().filter(|_| !self.has_archive());
+        self.lacks()
+            .filter(move |(_, from)| {
+                budget.is_some_and(|budget| self.end().saturating_sub(*from) >= budget)
+            })
+            .map(|(server, _)| server)
+    }
+
+    /// Returns each listed server that lacks log, with the start of the first such segment.
+    ///
+    /// The source lacks nothing, and must never block: its need advances only with a checkpoint
+    /// that a full group would not receive. A former source needs that checkpoint too, but lacks
+    /// only what came after it was replaced, so a failover does not begin with waiting commits.
+    fn lacks(&self) -> impl Iterator<Item = (&str, u64)> {
+        let former_sources = &self.retention.waiting.former_sources;
+        let standbys =
+            self.retention.needs.iter().filter(|(server, _)| **server != self.source.address);
+        standbys
+            .map(|(server, need)| (server.as_str(), *former_sources.get(server).unwrap_or(need)))
     }
 
     /// Records a node's settings. The group keeps less only once all `members` agree, so that one
@@ -107,8 +148,28 @@ impl Log {
             needs.entry(server.clone()).or_insert(self.start);
         }
 
+        let waiting = Arc::make_mut(&mut self.retention.waiting);
+        waiting.choices.retain(|member, _| members.contains(member));
+        waiting.former_sources.retain(|server, _| policy.servers.contains(server));
+
         self.retention.policy = Some(policy);
-        self.trim();
+    }
+
+    pub(super) fn record_choice(&mut self, node: &str, when_full: WhenFull) {
+        Arc::make_mut(&mut self.retention.waiting).choices.insert(node.to_owned(), when_full);
+    }
+
+    /// Records how much of the log the source has, before `successor` replaces it.
+    pub(super) fn record_succession(&mut self, successor: &str) {
+        // A node that knows no choices would not record this, and its state would differ.
+        if self.retention.waiting.choices.is_empty() || successor == self.source.address {
+            return;
+        }
+
+        let replaced_in = self.source.system.segment(self.end()).start;
+        let former_sources = &mut Arc::make_mut(&mut self.retention.waiting).former_sources;
+        former_sources.insert(self.source.address.clone(), replaced_in);
+        former_sources.remove(successor);
     }
 
     /// The needed position can also move backwards, for example when a standby is restored from a
@@ -117,16 +178,15 @@ impl Log {
         if let Some(need) = self.retention.needs.get_mut(server) {
             *need = from;
         }
-        self.trim();
+        Arc::make_mut(&mut self.retention.waiting).former_sources.remove(server);
     }
 
     pub(super) fn record_archived(&mut self, end: u64, timeline: u32) {
         self.archived = self.archived.max(end.min(self.end()));
         self.archived_timeline = self.archived_timeline.max(timeline);
-        self.trim();
     }
 
-    pub(super) fn trim(&mut self) {
+    pub(super) fn trim(&mut self, mode: Option<Mode>) {
         let Some(budget) = self.budget() else { return };
         let system = self.source.system;
 
@@ -139,6 +199,9 @@ impl Log {
         let mut keep_from = wanted.max(affordable);
         if self.has_archive() && Rule::KeepAcknowledged.holds() {
             keep_from = keep_from.min(self.archived);
+        }
+        if self.waits_for_standbys(mode) {
+            keep_from = self.lacks().map(|(_, from)| from).fold(keep_from, u64::min);
         }
         self.start = self.start.max(system.segment(keep_from).start);
         debug_assert!(self.start <= self.end(), "an unfinished segment was trimmed");

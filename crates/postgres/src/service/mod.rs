@@ -107,6 +107,8 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         () = watch::run(&service) => {}
         () = service.as_primary(retention::run) => {}
         () = retention::declare_policy(&service) => {}
+        () = retention::log_commit_waits(&service) => {}
+        () = retention::poll_blocking_standbys(&service) => {}
         () = retention::remove_trimmed(&service) => {}
         () = service.as_primary(switchover::announce) => {}
         () = switchover::watch_requests(&service, PrimaryTask::Stream) => {}

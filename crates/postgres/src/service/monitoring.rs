@@ -1,6 +1,7 @@
 //! `/metrics` for Prometheus, `/health`, `/ready` for a rolling restart, and `/primary/HOST:PORT`
 //! for a proxy, over plain HTTP. They show no data and change nothing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use outrigger::Readiness;
 use tokio::net::TcpListener;
 
 use super::{Report, Service, accept};
-use crate::log::State;
+use crate::log::{CommitWait, State, WaitCause};
 use crate::protocol::Socket;
 
 /// A check logs in to every server, so it runs on a timer and unauthenticated requests cannot
@@ -41,10 +42,12 @@ pub(super) async fn serve(service: &Arc<Service>, pages: Option<(TcpListener, Pr
         async move { respond(socket, metrics, is_healthy, readiness, || service.state()).await }
     }));
 
+    let mut servers = service.servers.iter().map(ToString::to_string).collect();
     loop {
         let report = Report::of(service).await;
         publisher.send_replace(report.is_healthy());
         set_gauges(service, &report);
+        set_wait_gauges(report.commits_wait.as_ref(), &mut servers);
 
         recorder.run_upkeep();
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -63,6 +66,22 @@ fn set_gauges(service: &Service, report: &Report) {
 
         let unarchived = log.archived.map_or(0, |archived| log.end - archived);
         gauge!("outrigger_pg_unarchived_bytes").set(unarchived as f64);
+    }
+}
+
+/// `servers` remembers every server that has a gauge, so that the gauge returns to 0 even for one
+/// that only another node lists.
+fn set_wait_gauges(wait: Option<&CommitWait>, servers: &mut BTreeSet<String>) {
+    for cause in [WaitCause::Archive, WaitCause::Standby] {
+        let is_cause = wait.is_some_and(|wait| wait.cause == cause);
+        gauge!("outrigger_pg_commits_wait", "cause" => cause.name()).set(u8::from(is_cause));
+    }
+
+    let blocking = wait.map(|wait| wait.standbys.as_slice()).unwrap_or_default();
+    servers.extend(blocking.iter().cloned());
+    for server in &*servers {
+        gauge!("outrigger_pg_commits_wait_for_standby", "server" => server.clone())
+            .set(u8::from(blocking.contains(server)));
     }
 }
 

@@ -14,8 +14,8 @@ use super::survey::Survey;
 use super::{ARCHIVE, Service};
 use crate::certificates::expiry_warning;
 use crate::log::{
-    CommitGuarantee, Fence, Log, Mode, PrimaryTask, Refusal, Server, StandbyNames, State,
-    TakeOverCheck,
+    CommitGuarantee, CommitWait, Fence, Log, Mode, PrimaryTask, Refusal, Server, StandbyNames,
+    State, TakeOverCheck,
 };
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
@@ -69,6 +69,9 @@ pub(crate) struct Report {
     pub(crate) log: Option<Extent>,
     pub(crate) nodes: Vec<MemberStatus>,
     pub(crate) servers: Vec<Server>,
+    /// Present while commits wait because the group is full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) commits_wait: Option<CommitWait>,
 }
 
 /// How much of the log a node has, and where.
@@ -102,6 +105,7 @@ impl Report {
                 if let Some(log) = &state.log {
                     report.check_needs(log);
                 }
+                report.check_commit_wait(&state);
                 report.check_log(service).await;
                 report.check_watch(service, &state);
                 report.check_switchover_requests(&state);

@@ -5,16 +5,20 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::join_all;
-use outrigger::ReadLevel;
 use outrigger::wal::Lsn;
+use outrigger::{ReadLevel, WriteOptions};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::archive_command::OVERDUE;
 use super::{ARCHIVE, Kind, Primary, Report, Service};
-use crate::log::{Checkpoint, Command, Log, LogLocation, Mode, Policy, parse_position};
+use crate::log::{
+    Checkpoint, Command, CommitWait, Log, LogLocation, Mode, Policy, State, WhenFull,
+    parse_position,
+};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
+use crate::version;
 
 const VISIT_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,19 +38,37 @@ async fn declare_if_changed(service: &Service) -> Result<()> {
     let retention = &state.log()?.retention;
     let node = service.config.node.address.clone();
     let policy = own_policy(service);
+    let when_full = service.config.when_full;
 
-    let is_declared = retention.declared.get(&node) == Some(&policy);
-    if is_declared && retention.policy.as_ref() == Some(&policy) {
+    let lowest_version = service.node.status().borrow().command_version;
+    let can_choose = lowest_version.is_none_or(|lowest| lowest >= version::DECLARE);
+    let is_declared = retention.declared.get(&node) == Some(&policy)
+        && (!can_choose || retention.waiting.choices.get(&node) == Some(&when_full));
+    if is_declared && retention.policy.as_ref() == Some(&policy) && !is_overruled(service, &state) {
         return Ok(());
     }
 
     let members: Vec<String> =
         service.node.members().await.into_iter().map(|member| member.address).collect();
     let has_removed_node = retention.declared.keys().any(|other| !members.contains(other));
-    if members.contains(&node) && (!is_declared || has_removed_node) {
+    if !members.contains(&node) || (is_declared && !has_removed_node) {
+        return Ok(());
+    }
+
+    if can_choose {
+        let command = Command::Declare { node, policy, when_full, members };
+        let options = WriteOptions::new().require_version(version::DECLARE);
+        service.node.write_with(command, options).await?.reply?;
+    } else {
         service.node.write(Command::Retain { node, policy, members }).await??;
     }
     Ok(())
+}
+
+/// Returns whether this node would discard, but the group waits because another node would.
+fn is_overruled(service: &Service, state: &State) -> bool {
+    service.config.when_full == WhenFull::Discard
+        && state.log().is_ok_and(|log| log.retention.when_full() == WhenFull::Wait)
 }
 
 /// On the group's primary: records the servers' needs.
@@ -57,6 +79,48 @@ pub(super) async fn run(service: &Service, _: &Primary) -> Result<()> {
     join_all(service.servers.iter().map(|server| record_need(service, server))).await;
     sleep(VISIT_INTERVAL).await;
     Ok(())
+}
+
+/// Runs on every node while the group is full, so that commits resume soon after the standby has
+/// advanced, even if the group's primary cannot reach it.
+pub(super) async fn poll_blocking_standbys(service: &Service) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+
+        let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
+        let Some(log) = &state.log else { continue };
+        let blocking = service.servers.iter().filter(|server| {
+            let address = server.to_string();
+            log.blocking_standbys().any(|standby| standby == address)
+        });
+        join_all(blocking.map(|server| record_need(service, server))).await;
+    }
+}
+
+/// Runs on every node, and logs when commits begin to wait at `max_log_bytes`, and when that ends.
+pub(super) async fn log_commit_waits(service: &Service) {
+    let mut logged = None;
+    loop {
+        sleep(POLL_INTERVAL).await;
+
+        let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
+        let latest = CommitWait::of(&state);
+        if latest == logged {
+            continue;
+        }
+
+        match &latest {
+            Some(wait) => tracing::warn!(
+                cause = wait.cause.name(),
+                standbys = ?wait.standbys,
+                max_log_bytes = wait.max_log_bytes,
+                remedies = ?wait.remedies,
+                "{wait}"
+            ),
+            None => tracing::info!("commits no longer wait at `max_log_bytes`"),
+        }
+        logged = latest;
+    }
 }
 
 fn own_policy(service: &Service) -> Policy {
@@ -79,7 +143,7 @@ async fn record_need(service: &Service, endpoint: &Endpoint) -> Result<()> {
     };
 
     if let Some(from) = need
-        && log.retention.needs.get(&server.address) != Some(&from)
+        && !log.has_need(&server.address, from)
     {
         let command = Command::Need { resets: state.resets, server: server.address, from };
         service.node.write(command).await??;
@@ -109,10 +173,28 @@ pub(super) async fn remove_trimmed(service: &Service) {
 }
 
 impl Report {
-    /// Reports each listed server whose log is trimmed or soon will be, also if it is away. The
-    /// servers must have been surveyed after `log` was read.
+    pub(super) fn check_commit_wait(&mut self, state: &State) {
+        let Some(wait) = CommitWait::of(state) else { return };
+        self.add(Kind::NotStreaming, "max_log_bytes", &wait);
+        self.commits_wait = Some(wait);
+    }
+
+    /// Reports each listed server whose log is trimmed or fills much of the budget, also if it is
+    /// away. The servers must have been surveyed after `log` was read.
     pub(super) fn check_needs(&mut self, log: &Log) {
         let Some(budget) = log.budget() else { return };
+        let at_budget =
+            if log.waits_for_standbys(self.mode) { "makes commits wait" } else { "trims them" };
+
+        let has_standby = log.retention.needs.keys().any(|server| *server != log.source.address);
+        if !has_standby && !log.has_archive() {
+            let message = format!(
+                "no standby is listed and the group has no archive, so a base backup needs the log \
+                 before {} from elsewhere",
+                Lsn(log.start)
+            );
+            self.note("postgresql", message);
+        }
 
         for (address, &recorded) in &log.retention.needs {
             if *address == log.source.address {
@@ -145,7 +227,7 @@ impl Report {
                 }
                 LogLocation::InGroup if lag > budget / 2 => {
                     let message = format!(
-                        "the group holds {} MiB for this server, and trims them at {} MiB \
+                        "the group holds {} MiB for this server, and {at_budget} at {} MiB \
                          (`max_log_bytes`)",
                         lag >> 20,
                         budget >> 20
@@ -183,9 +265,11 @@ impl Report {
         }
 
         let in_force = log.and_then(|log| log.retention.policy.as_ref());
-        if in_force.is_some_and(|policy| *policy != own_policy(service)) {
+        if in_force.is_some_and(|policy| *policy != own_policy(service))
+            || is_overruled(service, &state)
+        {
             let message = "this node would keep less log than another one; give all \
-                nodes the same `max_log_bytes`, `archive_command` and `postgresql`";
+                nodes the same `max_log_bytes`, `when_full`, `archive_command` and `postgresql`";
             self.add(Kind::Disk, node, message);
         }
     }

@@ -7,11 +7,12 @@ use outrigger::OnDiskStateMachine;
 use outrigger::store::StoreError;
 use outrigger_replica::internals::format_check::samples;
 
+use super::commit_wait::{connect_as, declare};
 use super::first;
-use super::retention::{retain, with_archive};
+use super::retention::{policy, retain, with_archive};
 use crate::log::{
     Command, CommitGuarantee, Mode, Order, PrimaryTask, Receipt, Refusal, State, TakeOverCheck,
-    TaskHealth,
+    TaskHealth, WhenFull,
 };
 use crate::service::{Kind, Report, Request};
 use crate::store::Store;
@@ -30,7 +31,7 @@ fn assert_fixture(name: &str, encoded: &[u8]) {
     panic!("{actual:?} differs from {fixture:?}; a released format needs a new version to change");
 }
 
-/// Returns commands of every kind, and the state that they lead to.
+/// Returns commands of every kind in version 1, and the state that they lead to.
 fn history() -> (Vec<Command>, State) {
     let source = first().promote().commit(2, 100);
     let steps: [&dyn Fn(&State) -> Command; 15] = [
@@ -73,12 +74,12 @@ fn history() -> (Vec<Command>, State) {
     (commands, state)
 }
 
-fn state_file() -> Vec<u8> {
+fn state_file(commands: Vec<Command>) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), &()).unwrap();
 
     let mut transaction = store.begin().unwrap();
-    for command in history().0 {
+    for command in commands {
         Store::apply(&mut transaction, command).unwrap().unwrap();
     }
     Store::set_node_entry(&mut transaction, b"key", Some(b"value")).unwrap();
@@ -96,14 +97,40 @@ fn open(state_file: &[u8]) -> Result<State, StoreError> {
 
 #[test]
 fn the_state_file_equals_its_fixture() {
-    let bytes = state_file();
+    let bytes = state_file(history().0);
     assert_eq!(format!("{:?}", open(&bytes).unwrap()), format!("{:?}", history().1));
-    assert_fixture(&format!("state-{}", version::STATE), &bytes);
+    assert_fixture("state-1", &bytes);
+}
+
+#[test]
+fn version_2_of_the_state_file_adds_the_choices_and_the_former_sources() {
+    let (mut commands, mut state) = history();
+    let successor = first().promote().commit(2, 100).promote();
+    let steps: [&dyn Fn(&State) -> Command; 3] = [
+        &|_| declare("m", with_archive(&["b", "db"]), WhenFull::Discard, &["m"]),
+        &|state| Command::Order(Order::Unfence { session: state.session }),
+        &|state| connect_as("b", &successor, state),
+    ];
+    for step in steps {
+        let command = step(&state);
+        state.apply(&command).unwrap();
+        commands.push(command);
+    }
+
+    let bytes = state_file(commands.clone());
+    assert_eq!(format!("{:?}", open(&bytes).unwrap()), format!("{state:?}"));
+
+    commands[history().0.len()] = retain(with_archive(&["b", "db"]));
+    let version_1 = state_file(commands);
+    let header = b"outrigger-pg\x02\x00";
+    let committed = &version_1[header.len()..version_1.len() - 4];
+    let waiting = b"\x01\x01m\x01\x01\x02db\x80\x80\x40";
+    assert_eq!(bytes[..bytes.len() - 4], [&header[..], committed, waiting].concat());
 }
 
 #[test]
 fn a_state_file_of_another_version_is_refused_and_not_taken_for_corrupt() {
-    let mut bytes = state_file();
+    let mut bytes = state_file(history().0);
     bytes["outrigger-pg".len()] = 99;
     assert!(matches!(open(&bytes), Err(StoreError::Corrupt { .. })));
 
@@ -123,7 +150,14 @@ fn the_commands_and_their_replies_equal_their_fixture() {
     let bytes = postcard::to_stdvec(&exchange).unwrap();
     let decoded: Exchange = postcard::from_bytes(&bytes).unwrap();
     assert_eq!(format!("{decoded:?}"), format!("{exchange:?}"));
-    assert_fixture(&format!("commands-{}", version::COMMANDS), &bytes);
+    assert_fixture("commands-1", &bytes);
+}
+
+#[test]
+fn version_2_of_the_commands_adds_declare() {
+    let command = declare("m", policy(&["b"]), WhenFull::Wait, &["m"]);
+    let expected = b"\x0b\x01m\x80\x80\x80\x02\x00\x01\x01b\x00\x01\x01m";
+    assert_eq!(postcard::to_stdvec(&command).unwrap(), expected);
 }
 
 #[test]
@@ -135,8 +169,8 @@ fn every_refusal_equals_its_fixture() {
         text += &format!("{for_commands}\n{}\n", for_nodes.escape_ascii());
     }
 
-    let name = format!("refusals-{}-{}", version::COMMANDS, version::REQUESTS);
-    assert_fixture(&name, text.as_bytes());
+    // Version 2 of the commands adds no refusal.
+    assert_fixture(&format!("refusals-1-{}", version::REQUESTS), text.as_bytes());
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests that need no PostgreSQL. Those with real servers are in tests/postgresql/.
 
+mod commit_wait;
 mod formats;
 #[path = "../../../../fuzz/inputs.rs"]
 mod inputs;

@@ -3,7 +3,7 @@
 
 use super::inputs::run_inputs;
 use crate::config::Config;
-use crate::log::{CommitGuarantee, History, State};
+use crate::log::{CommitGuarantee, History, State, WhenFull};
 use crate::protocol::Endpoint;
 use crate::store::write_file;
 use crate::testing::{
@@ -107,6 +107,15 @@ fn the_packaged_file_is_valid_and_a_misspelled_key_is_not() {
     let text = &include_str!("../../../../deploy/outrigger-pg.toml").replace("HOST", "db1");
     Config::parse(text).unwrap();
     assert!(Config::parse(&format!("{text}\nmax_log_byte = 1")).is_err());
+}
+
+#[test]
+fn commits_wait_at_the_limit_unless_the_file_chooses_discarding() {
+    let text = &include_str!("../../../../deploy/outrigger-pg.toml").replace("HOST", "db1");
+    let parse = |line| Config::parse(&format!("{text}\n{line}")).map(|config| config.when_full);
+    assert_eq!(parse("").unwrap(), WhenFull::Wait);
+    assert_eq!(parse("when_full = 'discard'").unwrap(), WhenFull::Discard);
+    assert!(parse("when_full = 'drop'").is_err());
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Tests of which log is retained for the archive and the listed servers, and of how the budget
-//! limits that.
+//! limits that. No node has declared `when_full` here, as in a group with a node of version 1.
 
 use super::{first, holding, stream};
 use crate::log::{Checkpoint, Command, LogLocation, Policy, PrimaryTask, Refusal, Server, State};
@@ -26,7 +26,7 @@ fn declare(node: &str, policy: Policy, members: &[&str]) -> Command {
 }
 
 /// Returns a server whose log begins in segment 1, and ends early in the segment `last`.
-fn written_to(last: u64) -> Postgres {
+pub(super) fn written_to(last: u64) -> Postgres {
     (1..last).fold(first(), |server, _| server.switch().commit(2, 100))
 }
 
@@ -37,16 +37,16 @@ fn group(policy: Policy, source: &Postgres) -> State {
     state
 }
 
-fn need(server: &str, segment: u64) -> Command {
+pub(super) fn need(server: &str, segment: u64) -> Command {
     Command::Need { resets: 0, server: server.into(), from: segment * SEGMENT }
 }
 
-fn first_segment_after(state: &mut State, command: &Command) -> u64 {
+pub(super) fn first_segment_after(state: &mut State, command: &Command) -> u64 {
     state.apply(command).ok();
     state.log().unwrap().start / SEGMENT
 }
 
-fn reach_of(state: &State, server: &str) -> LogLocation {
+pub(super) fn reach_of(state: &State, server: &str) -> LogLocation {
     let log = state.log().unwrap();
     log.location_of(log.retention.needs[server])
 }
