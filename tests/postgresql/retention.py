@@ -7,7 +7,7 @@ from pathlib import Path
 
 from corners import ARCHIVE
 from failovers import assert_complete, assert_refused, protected
-from lab import PGBIN, USER, Group, Server, Writers, main, number, run, run_as_self, until
+from lab import PGBIN, PORT, USER, Group, Server, Writers, main, number, run, run_as_self, until
 from harness import browser  # lab.py has put it on the path
 
 MIB = 1 << 20
@@ -27,6 +27,18 @@ def health(node):
         return browser().open(f"http://{node.host}:27402/health").status
     except urllib.error.HTTPError as error:
         return error.code
+
+
+def metrics(node):
+    return browser().open(f"http://{node.host}:27402/metrics").read().decode()
+
+
+def fill(group, primary, standby):
+    """Fills a group of 8 MiB with log that the standby lacks, and returns a writer that waits."""
+    write(primary, 5)
+    group.shows("and makes commits wait at 8 MiB")
+    write(primary, 5)
+    return assert_refused(group, primary, f"commits wait for {standby.host}:{PORT}")
 
 
 @contextlib.contextmanager
@@ -74,8 +86,89 @@ def the_log_stays_for_a_crashed_standby_and_for_the_old_primary():
     until(lambda: start_of(group) > before, what="the old primary's log is trimmed")
 
 
+def commits_wait_for_a_stopped_standby_until_it_has_caught_up():
+    group, a, b = protected(max_log_bytes=8 * MIB)
+    standby = f"{b.host}:{PORT}"
+    gauge = f'outrigger_pg_commits_wait_for_standby{{server="{standby}"}}'
+    writers = Writers(a).commit().stop()
+    waiting = fill(group, a, b)
+
+    assert group.state()["commits_wait"] == dict(
+        cause="standby", standbys=[standby], max_log_bytes=8 * MIB,
+        remedies=["start_standby", "unlist_standby", "raise_limit", "choose_discarding"])
+    for node in group.nodes:
+        until(lambda it=node: f"{gauge} 1" in metrics(it), what="the metrics name the standby")
+        until(lambda it=node: f'standbys=["{standby}"]' in it.log(), what="the log names it")
+        assert 'outrigger_pg_commits_wait{cause="standby"} 1' in metrics(node)
+        assert health(node) == 503
+        assert len(node.segments()) <= 8 + 2, "more than the budget and its last record"
+
+    # Neither PostgreSQL's checkpoint and shutdown nor a restart of the group changes anything.
+    a.sql("checkpoint")
+    a.stop()
+    assert not waiting.stop().rows
+    group.restart()
+    waiting = assert_refused(group, a.start(), f"commits wait for {standby}")
+    group.primary().kill()
+    survivor = group.primary()
+    group.shows(f"commits wait for {standby}")
+    assert not waiting.rows
+
+    b.follow(a)
+    waiting.commit().stop()
+    assert "commits_wait" not in group.state()
+    until(lambda: f"{gauge} 0" in metrics(survivor), what="the metrics show no wait")
+    group.take_over(b)
+    assert_complete(b, writers, waiting)
+
+
+def a_standby_takes_over_from_a_full_group_with_every_commit():
+    group, a, b = protected(max_log_bytes=8 * MIB)
+    writers = Writers(a).commit()
+    write(a, 10)
+    assert_refused(group, a, f"commits wait for {b.host}:{PORT}")
+    a.kill()
+    group.take_over(b.follow())
+    assert_complete(b, writers.stop())
+
+    # From now on, the old primary is the standby that is away.
+    write(b, 10)
+    waiting = assert_refused(group, b, f"commits wait for {a.host}:{PORT}")
+    a.rewind(b)
+    waiting.commit()
+
+
+def a_higher_limit_or_an_unlisted_standby_ends_the_wait():
+    group, a, b = protected(size=1, max_log_bytes=8 * MIB)
+    waiting = fill(group, a, b)
+    group.restart(max_log_bytes=16 * MIB)
+    waiting.commit().stop()
+
+    write(a, 8)
+    waiting = assert_refused(group, a, f"commits wait for {b.host}:{PORT}")
+    group.restart(postgresql=f"host={a.host} user=outrigger")
+    write(a, 20)
+    assert_complete(a, waiting.commit())
+    group.shows("no standby is listed", 0)
+
+
+def a_mirror_ends_the_wait_if_the_primary_node_does_not_see_the_standby():
+    group, a, b = protected(max_log_bytes=8 * MIB)
+    blind = group.mirror()
+    blind.kill()
+    group.configure(postgresql=f"host={a.host} user=outrigger", when_full="discard")
+    blind.start()
+    group.protect(a)
+    until(lambda: group.administer(f"switchover --to {blind.address}"), what="it is the primary")
+
+    waiting = fill(group, a, b)
+    b.follow(a)
+    waiting.commit()
+    assert group.primary() == blind
+
+
 def a_standby_whose_log_was_discarded_is_reported_until_it_has_caught_up():
-    group, a, b = protected(size=1, max_log_bytes=12 * MIB)
+    group, a, b = protected(size=1, max_log_bytes=12 * MIB, when_full="discard")
     write(a, 5)
     group.shows("MiB for this server")
     write(a, 8)

@@ -7,8 +7,9 @@ import os
 import shutil
 from pathlib import Path
 
-from failovers import assert_complete, protected
-from lab import Writers, main, until
+from failovers import assert_complete, assert_refused, protected
+from lab import PORT, Writers, main, until
+from retention import MIB, write
 
 PREVIOUS = Path(os.environ["OUTRIGGER_PREVIOUS"]).resolve()
 
@@ -43,6 +44,36 @@ def two_releases_in_one_group_lose_no_commit():
         group.protect(backup)
 
 
+def commits_wait_for_a_standby_once_the_last_node_is_upgraded():
+    shutil.copy(PREVIOUS / "outrigger-pg", "previous-pg")
+    group, a, b = protected(program="previous-pg", max_log_bytes=8 * MIB)
+    first, second, third = group.nodes
+    load = Writers(a)
+    upgrade(group, first, a, load)
+
+    # The earlier build can still be rebuilt from the current one.
+    switch_over(group, first, a)
+    b.follow(a)
+    write(a, 10)
+    b.replays(a.position())
+    third.kill()
+    shutil.rmtree(third.name)
+    third.start()
+    until(third.segments, what="the node has segments again")
+
+    upgrade(group, second, a, load)
+    upgrade(group, third, a, load)
+    group.shows("protected", 0)
+    b.stop()
+    write(a, 5)
+    group.shows("makes commits wait")
+    write(a, 5)
+    assert_refused(group, a, f"commits wait for {b.host}:{PORT}")
+
+    b.start()
+    assert_complete(a, load.commit())
+
+
 def upgrade(group, node, server, load):
     """Restarts a node with the current build, after stopping it while it is the group's primary."""
     switch_over(group, node, server)
@@ -66,4 +97,5 @@ def switch_over(group, node, server):
 
 
 if __name__ == "__main__":
-    main([two_releases_in_one_group_lose_no_commit])
+    main([two_releases_in_one_group_lose_no_commit,
+          commits_wait_for_a_standby_once_the_last_node_is_upgraded])

@@ -48,6 +48,18 @@ fn a_standby_whose_log_was_discarded_is_reported_until_it_has_caught_up() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn commits_wait_for_a_stopped_standby_until_it_has_caught_up() {
+    run_case("retention.py", "commits_wait_for_a_stopped_standby_until_it_has_caught_up");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_standby_takes_over_from_a_full_group_with_every_commit() {
+    run_case("retention.py", "a_standby_takes_over_from_a_full_group_with_every_commit");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn a_crash_inside_a_record_loses_nothing() {
     run_case("failovers.py", "a_crash_inside_a_record_loses_nothing");
 }
