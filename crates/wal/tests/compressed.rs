@@ -185,7 +185,11 @@ fn logs_with_mixed_compression_are_read_truncated_and_verified() {
     assert_records(&wal, Lsn::ZERO, &known);
     drop(wal);
     assert_records(&Wal::open(dir.path(), &options(Compress::On, 0)).unwrap(), Lsn::ZERO, &known);
-    assert!(verify(&mut disk, &VerifyOptions::default()).unwrap().is_sound());
+
+    // `disk` still has the files open that the truncation has replaced.
+    let report = Wal::read_only(dir.path()).unwrap().verify().unwrap();
+    assert_eq!(report.findings, []);
+    assert_eq!(report.records, known.len() as u64);
 }
 
 /// A log on a disk that holds each block write until the test completes it.
