@@ -11,6 +11,7 @@ mod inputs_faults;
 mod inputs_refused;
 mod inputs_support;
 mod log_receive;
+mod lost_last_segment;
 mod power_cuts;
 mod recovery_clean;
 mod recovery_corruption;

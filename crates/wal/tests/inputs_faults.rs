@@ -85,7 +85,7 @@ fn a_log_on_a_full_disk_is_reopened_and_recycled_without_help() {
             let _range = wal.append(record(n, 50_000)).unwrap();
         }
         eventually("the log has filled its disk", || {
-            wal.disk_full().unwrap().is_some() && wal.durable() >= Lsn(3 << 20)
+            wal.disk_full().unwrap().is_some() && wal.durable() >= Lsn((3 << 20) - 100_000)
         });
 
         let acked = all(&wal);

@@ -151,7 +151,24 @@ fn acknowledged_records_survive_a_power_cut_at_every_operation_in_full() {
     cut_power_during_the_script(Sweep::Full);
 }
 
-fn cut_power_during_the_script(sweep: Sweep) {
+// R40
+#[test]
+fn a_lost_last_segment_is_refused_after_a_power_cut_at_every_operation() {
+    let mut moments = moments_of_the_script();
+    moments.retain(|(_, expected, _)| expected.has_written);
+    assert!(moments.len() > 30, "{} moments", moments.len());
+
+    for (disk, expected, doing) in moments {
+        for survives in [false, true] {
+            let disk = disk.duplicate(0);
+            disk.power_cut_to(|_| survives, |_| if survives { 0xFF } else { 0 });
+            expected.check_loss_is_refused(&disk, &format!("{doing}; survives: {survives}"));
+        }
+    }
+}
+
+/// Runs the script, and returns the disk at each change, with what was acknowledged by then.
+fn moments_of_the_script() -> Vec<(SimDisk, ExpectedLog, String)> {
     let mut options = SimDiskOptions::new(1);
     options.writeback_per_mille = 0;
     let mut disk = WatchedDisk::new(SimDisk::new(options), Snapshots::default());
@@ -161,7 +178,11 @@ fn cut_power_during_the_script(sweep: Sweep) {
     let mut moments = hook.taken;
     moments.push((disk, expected, "at the end".to_owned()));
     assert!(moments.len() > 100, "{} of {operations} operations", moments.len());
+    moments
+}
 
+fn cut_power_during_the_script(sweep: Sweep) {
+    let moments = moments_of_the_script();
     let next = AtomicUsize::new(0);
     let cuts = AtomicUsize::new(0);
     thread::scope(|scope| {

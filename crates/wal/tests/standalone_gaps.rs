@@ -103,6 +103,36 @@ fn no_interrupted_recovery_of_a_standalone_log_looks_like_a_lost_segment() {
     assert!(cuts.count > 1000, "only {} power cuts", cuts.count);
 }
 
+// R41
+#[test]
+fn no_interrupted_recovery_leaves_a_successor_mark_without_the_segment() {
+    let marked_log = || {
+        let (log, mut disk) = crashed_log(STANDALONE, 1);
+        run(&mut disk, DiskOp::Create(SUCCESSOR_MARK));
+        sync(&mut disk);
+        (log, disk)
+    };
+
+    // A truncation removes segments, so the log ends with a complete one for a while.
+    let (log, disk) = marked_log();
+    let mut cuts = PowerCuts::default();
+    cuts.interrupt_twice(&disk, &standalone().with_truncate_at(Some(log.blocks[2].end())));
+    assert!(cuts.count > 100, "only {} power cuts", cuts.count);
+
+    // The log ends where an empty segment begins, and that segment is renamed away and back.
+    let (log, mut disk) = marked_log();
+    disk.remove_file(FileId::Segment(2));
+    zero(&mut disk, Lsn(SEGMENT), log.at);
+    sync(&mut disk);
+    PowerCuts::default().interrupt_twice(&disk, &standalone());
+
+    // That segment makes room for the rewrite of a torn one.
+    flip(&mut disk, log.blocks.iter().rfind(|block| block.lsn().0 < SEGMENT).unwrap().lsn(), 0);
+    sync(&mut disk);
+    disk.set_capacity(Some(disk.used_bytes() + SEGMENT / 2));
+    PowerCuts::default().interrupt_twice(&disk, &standalone());
+}
+
 // R39
 #[test]
 fn a_recovery_gives_no_successor_to_a_segment_whose_removal_was_being_repeated() {
@@ -122,7 +152,7 @@ fn a_recovery_gives_no_successor_to_a_segment_whose_removal_was_being_repeated()
 #[derive(Default)]
 struct PowerCuts {
     count: u64,
-    /// The numbers and lengths of the segments in the directories that were checked.
+    /// The lengths of the segments and of the successor mark in the directories that were checked.
     checked: BTreeSet<Vec<(FileId, usize)>>,
 }
 
@@ -173,7 +203,8 @@ impl PowerCuts {
             let len = disk.blocking().len(file).unwrap().unwrap();
             segments.push((file, usize::try_from(len).unwrap()));
         }
-        if !self.checked.insert(segments.clone()) {
+        let mark = disk.file_bytes(SUCCESSOR_MARK).map(|bytes| (SUCCESSOR_MARK, bytes.len()));
+        if !self.checked.insert(segments.iter().copied().chain(mark).collect()) {
             return;
         }
 

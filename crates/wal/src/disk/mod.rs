@@ -115,6 +115,9 @@ impl FileId {
     /// Marker file: exists while the name of a rewritten segment may be in the page cache only.
     pub(crate) const UNSYNCED_NAMES: Self = Self::Prepared(u32::MAX - 2);
 
+    /// Marker file: exists only while every complete segment of a standalone log has a successor.
+    pub(crate) const SUCCESSOR_MARK: Self = Self::Prepared(u32::MAX - 4);
+
     /// Returns the directory that holds the file.
     #[must_use]
     pub const fn dir(self) -> Dir {

@@ -73,7 +73,9 @@ impl Rig {
             now: Cell::default(),
         };
         rig.drive();
-        rig.sync(SYNC_TIME);
+        while rig.durable.reached() < rig.appender.end() {
+            rig.sync(SYNC_TIME);
+        }
         rig
     }
 

@@ -68,7 +68,8 @@ pub struct LogOptions {
     pub idle_time: Duration,
     /// Whether the log has no replicas. A standalone log is idle as soon as everything is durable,
     /// without a commit LSN from outside. It also holds one file of the size of a segment in
-    /// reserve, so that it can be recovered on a disk that it has filled. Default `false`.
+    /// reserve, so that it can be recovered on a disk that it has filled. And it completes a segment
+    /// only when the next one exists, so that recovery notices a lost last segment. Default `false`.
     pub standalone: bool,
     /// Number of recycled segment files to retain for later segments, beyond the one that is needed
     /// next. Surplus files are deleted. Each file takes the space of a segment, and saves the log

@@ -223,9 +223,10 @@ impl Log {
     /// Starts writes while there are slots. Each write holds consecutive blocks.
     pub(super) fn write(&mut self, out: &mut Vec<(OpId, DiskOp)>) {
         while self.has_slot() {
-            let Some(start) = self.waiting.front().map(Block::lsn) else { return };
+            let Some(first) = self.waiting.front() else { return };
+            let start = first.lsn();
             let segment = start.0 / self.segment_bytes;
-            if !self.segments.is_ready(segment) {
+            if !self.segments.may_write(segment, first.end()) {
                 return;
             }
 
@@ -269,7 +270,8 @@ impl Log {
         while let Some(block) = self.waiting.front() {
             let length = padded_bytes(block);
             let fits = block.lsn().0 / self.segment_bytes == segment
-                && batch.padded_bytes + length <= self.options.max_write_bytes;
+                && batch.padded_bytes + length <= self.options.max_write_bytes
+                && self.segments.may_write(segment, block.end());
             if !fits && !batch.parts.is_empty() {
                 break;
             }

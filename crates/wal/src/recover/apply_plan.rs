@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::SavedRange;
 use super::read::{LogBytes, is_zero};
+use super::successor_mark::SuccessorMark;
 use crate::disk::{BlockingDisk, Dir, DiskError, DiskOp, FileId};
 use crate::lsn::Lsn;
 
@@ -49,6 +50,9 @@ pub(super) struct RecoveryPlan {
     pub(super) zero_ranges: Vec<(Lsn, u64)>,
     /// Whether there is a clean-close mark, which must be removed before any change.
     pub(super) remove_clean_mark: bool,
+    pub(super) successor_mark: SuccessorMark,
+    /// Whether that mark stays, unless a segment has to make room.
+    pub(super) keeps_successor_mark: bool,
     pub(super) is_standalone: bool,
 }
 
@@ -74,6 +78,11 @@ impl RecoveryPlan {
         // ORDER: the clean-close mark is removed before the log that it describes is changed.
         if self.remove_clean_mark {
             disk.remove_clean_mark()?;
+        }
+
+        // ORDER: the successor mark is removed before a segment loses its name.
+        if !self.keeps_successor_mark {
+            self.successor_mark.remove(disk)?;
         }
 
         // Making room adds segments to the list that are already gone.
@@ -156,6 +165,8 @@ impl RecoveryPlan {
             let Some(number) = self.relink.pop_if(|number| *number >= first_empty) else {
                 return done;
             };
+            self.successor_mark.remove(disk)?;
+
             let file = FileId::Segment(number);
             match disk.remove_last_segment(number) {
                 // Even a rename can need space, which a plain removal does not.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::chain::ChainBreak;
+use super::successor_mark::SuccessorMark;
 use crate::continuity::LogIdentity;
 use crate::disk::{BlockingDisk, Dir, FileId};
 use crate::error::Error;
@@ -38,12 +39,19 @@ impl CleanMarkState {
     }
 }
 
-/// A segment that is missing or too short, although a later one exists.
+/// A segment that is missing or too short, although it must have existed.
 pub(crate) struct LostSegment {
     pub(crate) file: FileId,
     /// Position of the first missing byte.
     pub(crate) lsn: Lsn,
     pub(crate) cause: ChainBreak,
+    pub(crate) evidence: &'static str,
+}
+
+impl LostSegment {
+    const fn before_another(file: FileId, lsn: Lsn, cause: ChainBreak) -> Self {
+        Self { file, lsn, cause, evidence: "or further, because a later segment exists" }
+    }
 }
 
 impl From<LostSegment> for Error {
@@ -53,7 +61,7 @@ impl From<LostSegment> for Error {
             lsn: lost.lsn,
             cause: lost.cause.to_string(),
             durable: lost.lsn,
-            evidence: "or further, because a later segment exists",
+            evidence: lost.evidence,
         }
     }
 }
@@ -67,6 +75,7 @@ pub(crate) struct LogDirectory {
     /// Numbers of the segments whose rewrite or removal was interrupted.
     pub(crate) partial_rewrites: Vec<u64>,
     pub(crate) clean_mark: CleanMarkState,
+    pub(crate) successor_mark: SuccessorMark,
     /// Names that do not belong to a log.
     pub(crate) foreign: Vec<String>,
     /// Valid heads of the segments, by segment number.
@@ -85,6 +94,7 @@ impl LogDirectory {
             prepared: Vec::new(),
             partial_rewrites: Vec::new(),
             clean_mark: CleanMarkState::Absent,
+            successor_mark: SuccessorMark::Absent,
             foreign,
             heads: BTreeMap::new(),
         };
@@ -101,6 +111,7 @@ impl LogDirectory {
                         directory.heads.insert(number, head);
                     }
                 }
+                FileId::SUCCESSOR_MARK => directory.successor_mark = SuccessorMark::read(disk)?,
                 FileId::Prepared(number) => directory.prepared.push(number),
                 FileId::RewrittenSegment(number) => directory.partial_rewrites.push(number),
                 FileId::CleanMark => directory.clean_mark = read_mark(disk)?,
@@ -187,11 +198,11 @@ impl LogDirectory {
 
             if found < segment_bytes {
                 let cause = ChainBreak::Short { found, segment_bytes };
-                return Some(LostSegment { file: FileId::Segment(number), lsn, cause });
+                return Some(LostSegment::before_another(FileId::Segment(number), lsn, cause));
             }
             if successor != next {
                 let cause = ChainBreak::Missing;
-                return Some(LostSegment { file: FileId::Segment(next), lsn, cause });
+                return Some(LostSegment::before_another(FileId::Segment(next), lsn, cause));
             }
         }
 
@@ -208,7 +219,7 @@ impl LogDirectory {
 
         let number = self.segments.keys().next()?.checked_sub(1)?;
         let lsn = Lsn(number.saturating_mul(segment_bytes));
-        Some(LostSegment { file: FileId::Segment(number), lsn, cause: ChainBreak::Missing })
+        Some(LostSegment::before_another(FileId::Segment(number), lsn, ChainBreak::Missing))
     }
 
     /// Returns a segment that cannot belong to this log, and the reason.

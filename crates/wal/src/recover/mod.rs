@@ -19,6 +19,7 @@ mod durability;
 mod plan;
 mod read;
 mod reverify;
+mod successor_mark;
 mod tail;
 mod verdict;
 
@@ -41,6 +42,7 @@ pub(crate) use durability::cap_at_next_epoch;
 pub use durability::{DurabilityEvidence, DurableMark};
 pub(crate) use read::{LogBytes, is_zero};
 use reverify::reverify;
+pub(crate) use successor_mark::SuccessorMark;
 pub(crate) use tail::{TailScan, Watermarks, WatermarksByEpoch, record_watermarks, scan_tail};
 use verdict::{ChainScan, Verdict};
 
@@ -61,7 +63,8 @@ pub struct RecoverOptions {
     /// count, so its durable records would look like a torn tail.
     ///
     /// The log must have run with [`LogOptions::standalone`](crate::LogOptions::standalone). A
-    /// segment that is missing or too short before another one is then corruption.
+    /// segment that is missing or too short before another one is then corruption, and so is the
+    /// loss of the last segments.
     pub is_standalone: bool,
     /// Evidence of what was durable.
     pub evidence: DurabilityEvidence,
@@ -334,16 +337,18 @@ fn check_nothing_was_durable(
     };
 
     let floor = bounds.durable_floor();
-    if floor.lsn == Lsn::ZERO {
-        return Ok(());
-    }
+    let evidence = match directory.successor_mark {
+        _ if floor.lsn > Lsn::ZERO => floor.source,
+        SuccessorMark::Valid => SuccessorMark::EVIDENCE,
+        _ => return Ok(()),
+    };
 
     Err(Error::Corrupt {
         file: FileId::Segment(0),
         lsn: Lsn::ZERO,
         cause: "every segment is missing".to_owned(),
         durable: floor.lsn,
-        evidence: floor.source,
+        evidence,
     })
 }
 

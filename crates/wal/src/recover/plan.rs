@@ -6,6 +6,7 @@ use super::RecoverOptions;
 use super::apply_plan::{RecoveryPlan, SegmentRewrite};
 use super::directory::{CleanMarkState, LogDirectory};
 use super::read::LogBytes;
+use super::successor_mark::SuccessorMark;
 use super::verdict::Verdict;
 use crate::lsn::{Lsn, PAGE_BYTES};
 
@@ -37,6 +38,14 @@ pub(super) fn plan(
     let mut relink = planner.segments_to_relink();
     relink.retain(|number| !remove.contains(number));
 
+    // The successor mark stays if it can, so that a recovery that fails leaves the log protected.
+    // It cannot if the log may end with a complete segment, even for a moment. A replica does not
+    // wait for successors at all.
+    let keeps_successor_mark = options.is_standalone
+        && directory.successor_mark == SuccessorMark::Valid
+        && remove.is_empty()
+        && !relink.contains(&planner.last);
+
     let mut plan = RecoveryPlan {
         save: torn_from.is_some().then_some((verdict.end, verdict.tail.torn_to)),
         // A replica is truncated by its protocol, so an administrator may want the bytes back.
@@ -46,6 +55,8 @@ pub(super) fn plan(
         rewrites: bytes.numbers().filter_map(|number| planner.rewrite(number)).collect(),
         zero_ranges: dirty_padding.to_vec(),
         remove_clean_mark: false,
+        successor_mark: directory.successor_mark,
+        keeps_successor_mark,
         is_standalone: options.is_standalone,
     };
     plan.remove_clean_mark = directory.clean_mark != CleanMarkState::Absent && !plan.is_empty();

@@ -144,6 +144,9 @@ impl ChainScan {
         {
             return Err(lost.into());
         }
+        if let Some(lost) = directory.successor_mark.find_lost(bytes, reached) {
+            return Err(lost.into());
+        }
 
         let hash = match truncate_at {
             None => self.chain.hash.unwrap_or_default(),

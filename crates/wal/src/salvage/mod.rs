@@ -18,7 +18,7 @@ use crate::disk::{BlockingDisk, Dir, Disk, DiskError, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::{Block, CLEAN_MARK_BYTES, CleanMark, SegmentHead, is_segment_bytes};
 use crate::lsn::{LogId, Lsn, PAGE_BYTES, ShardId};
-use crate::recover::is_zero;
+use crate::recover::{SuccessorMark, is_zero};
 
 /// Relation of a run of blocks to the log before it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,12 +51,13 @@ pub struct Run {
     pub continuity: Continuity,
 }
 
-/// Log that cannot be read, although a later block or the clean-close mark proves that it existed.
+/// Log that cannot be read, although a later block or a mark of the log proves that it existed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Gap {
     /// Start of the gap.
     pub from: Lsn,
-    /// Start of the next valid block, or the end at which the log was closed.
+    /// Start of the next valid block, the end at which the log was closed, or the end of a lost
+    /// last segment. In the last case, further segments may be lost.
     pub to: Lsn,
     /// Problem at the start of the gap, in words.
     pub cause: String,
@@ -152,7 +153,8 @@ pub(crate) fn salvage_with_segment_bytes(
     };
 
     let closed_at = files.mark.filter(|mark| mark.log == identity.log).map(|mark| mark.end);
-    walk::Walk::new(disk, identity, files.segments).run(closed_at, take, &mut report)?;
+    let walk = walk::Walk::new(disk, identity, files.segments, files.successor_mark);
+    walk.run(closed_at, take, &mut report)?;
     Ok((report, identity.segment_bytes))
 }
 
@@ -162,11 +164,17 @@ struct Files {
     segments: BTreeMap<u64, u64>,
     heads: Vec<SegmentHead>,
     mark: Option<CleanMark>,
+    successor_mark: SuccessorMark,
 }
 
 impl Files {
     fn scan(disk: &mut BlockingDisk<'_>) -> Result<Self, DiskError> {
-        let mut files = Self { segments: BTreeMap::new(), heads: Vec::new(), mark: None };
+        let mut files = Self {
+            segments: BTreeMap::new(),
+            heads: Vec::new(),
+            mark: None,
+            successor_mark: SuccessorMark::Absent,
+        };
         let (ours, _) = disk.list(Dir::Log)?;
         for file in ours {
             match file {
@@ -187,6 +195,7 @@ impl Files {
                     let mark = disk.read(file, 0, len).ok();
                     files.mark = mark.and_then(|bytes| CleanMark::decode(&bytes).ok());
                 }
+                FileId::SUCCESSOR_MARK => files.successor_mark = SuccessorMark::read(disk)?,
                 _ => {}
             }
         }

@@ -9,7 +9,7 @@ use crate::disk::{BlockingDisk, DiskError};
 use crate::error::Error;
 use crate::format::{Block, BlockError, BlockHeader, EpochEntry, RecordFlag};
 use crate::lsn::{Lsn, PAGE_BYTES};
-use crate::recover::{Chain, ChainBreak, LogBytes, read_block};
+use crate::recover::{Chain, ChainBreak, LogBytes, SuccessorMark, read_block};
 
 /// Reason why there is no block at a position.
 enum BlockFailure {
@@ -46,6 +46,7 @@ pub(super) struct Walk<'a> {
     /// End of the last file.
     limit: Lsn,
     pending_gaps: Vec<PendingGap>,
+    successor_mark: SuccessorMark,
 }
 
 impl<'a> Walk<'a> {
@@ -53,6 +54,7 @@ impl<'a> Walk<'a> {
         disk: BlockingDisk<'a>,
         identity: LogIdentity,
         mut segments: BTreeMap<u64, u64>,
+        successor_mark: SuccessorMark,
     ) -> Self {
         let size = identity.segment_bytes;
         // A number past the last possible LSN belongs to no segment.
@@ -71,6 +73,7 @@ impl<'a> Walk<'a> {
             at: start,
             limit,
             pending_gaps: Vec::new(),
+            successor_mark,
         }
     }
 
@@ -124,7 +127,7 @@ impl<'a> Walk<'a> {
             report.parts.push(Part::Run(run));
         }
         if !is_stopped {
-            self.finish(closed_at, report);
+            self.finish(closed_at, report)?;
         }
         Ok(())
     }
@@ -250,16 +253,22 @@ impl<'a> Walk<'a> {
     }
 
     /// Decides which of the pending gaps after the last run are gaps.
-    fn finish(self, closed_at: Option<Lsn>, report: &mut SalvageReport) {
+    fn finish(mut self, closed_at: Option<Lsn>, report: &mut SalvageReport) -> Result<(), Error> {
         let mut reached = report.runs().last().map_or(report.start, |run| run.to);
         let Some(closed_at) = closed_at else {
-            if let Some(first) = self.pending_gaps.into_iter().next()
+            let lost =
+                self.successor_mark.find_lost_unlocked(&mut self.disk, &self.bytes, reached)?;
+            if let Some(lost) = lost {
+                let to = self.bytes.segment_end(reached);
+                let cause = lost.cause.to_string();
+                report.parts.push(Part::Gap(Gap { from: reached, to, cause }));
+            } else if let Some(first) = self.pending_gaps.into_iter().next()
                 && !first.is_missing
                 && !first.is_unwritten
             {
                 report.tail = Some((first.gap.from, first.gap.cause));
             }
-            return;
+            return Ok(());
         };
 
         for PendingGap { mut gap, .. } in self.pending_gaps {
@@ -274,6 +283,7 @@ impl<'a> Walk<'a> {
             let cause = ChainBreak::Missing.to_string();
             report.parts.push(Part::Gap(Gap { from: reached, to: closed_at, cause }));
         }
+        Ok(())
     }
 }
 

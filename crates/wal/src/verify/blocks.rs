@@ -10,7 +10,7 @@ use crate::disk::{BlockingDisk, Dir, Disk, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::Block;
 use crate::lsn::Lsn;
-use crate::recover::{Chain, LogBytes, LogDirectory, Step};
+use crate::recover::{Chain, LogBytes, LogDirectory, Step, SuccessorMark};
 
 /// Blocks of a log, ascending. [`scan_blocks`] creates this iterator.
 pub struct Blocks<'a> {
@@ -20,6 +20,7 @@ pub struct Blocks<'a> {
     from: Lsn,
     /// End of the log according to its clean-close mark.
     closed_at: Option<Lsn>,
+    successor_mark: SuccessorMark,
     stopped: Option<(Lsn, String)>,
 }
 
@@ -32,6 +33,7 @@ pub fn scan_blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> 
     let mut disk = disk.blocking();
     let directory = LogDirectory::scan(&mut disk)?;
     let mut walk = None;
+    let mut successor_mark = SuccessorMark::Absent;
     if let Some(identity) = directory.identity().or_else(|| directory.guess_identity()) {
         let bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
         let first = directory.segments.keys().next().copied().unwrap_or_default();
@@ -42,6 +44,11 @@ pub fn scan_blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> 
 
         // A segment head says what came before it, so the chain can start at any segment.
         let head = Lsn(bytes.segment(from).saturating_mul(identity.segment_bytes));
+
+        // A chain that starts after the last segment proves no loss.
+        if bytes.file_len(head).is_some() {
+            successor_mark = directory.successor_mark;
+        }
         walk = Some((bytes, Chain::new(identity, head)));
     }
 
@@ -50,6 +57,7 @@ pub fn scan_blocks(disk: &mut dyn Disk, from: Lsn) -> Result<Blocks<'_>, Error> 
         walk,
         from,
         closed_at: directory.clean_mark.valid().map(|mark| mark.end),
+        successor_mark,
         stopped: None,
     })
 }
@@ -87,7 +95,14 @@ impl Blocks<'_> {
                             durable: closed_at,
                             evidence: "the clean-close mark",
                         }),
-                        _ => Ok(None),
+                        _ => {
+                            let lost = self.successor_mark.find_lost_unlocked(
+                                &mut self.disk,
+                                bytes,
+                                at,
+                            )?;
+                            lost.map_or(Ok(None), |lost| Err(lost.into()))
+                        }
                     };
                 }
             }

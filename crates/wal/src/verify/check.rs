@@ -58,6 +58,21 @@ pub(super) fn check_no_gap(
     }
 }
 
+/// Reports the loss of the segment in which the chain ends, unless its file has a finding already.
+pub(super) fn check_last_segment(
+    disk: &mut BlockingDisk<'_>,
+    bytes: &LogBytes,
+    directory: &LogDirectory,
+    report: &mut VerifyReport,
+) -> Result<(), Error> {
+    if let Some(lost) = directory.successor_mark.find_lost_unlocked(disk, bytes, report.end)?
+        && report.findings.iter().all(|finding| finding.file != lost.file)
+    {
+        report.add_finding(lost.file, lost.lsn, lost.cause);
+    }
+    Ok(())
+}
+
 /// Checks a log that nothing identifies: it is all zeros, or its first write was torn.
 pub(super) fn check_unidentified(
     disk: &mut BlockingDisk<'_>,

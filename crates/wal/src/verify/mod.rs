@@ -14,7 +14,7 @@ use crate::disk::{Disk, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::EpochEntry;
 use crate::lsn::{LogId, Lsn, RunningHash, ShardId};
-use crate::recover::{CleanMarkState, LogBytes, LogDirectory};
+use crate::recover::{CleanMarkState, LogBytes, LogDirectory, SuccessorMark};
 
 pub(crate) use blocks::check_not_recycled;
 pub use blocks::scan_blocks;
@@ -114,7 +114,7 @@ impl VerifyReport {
 /// Reads a whole log and checks every stored byte.
 ///
 /// # Errors
-/// - [`Error::NoLog`]: there is no segment and no clean-close mark.
+/// - [`Error::NoLog`]: there is no segment, and no mark that proves a log.
 /// - [`Error::NewerFormat`] and [`Error::UnknownFeature`]: only a newer program can read the log.
 /// - Disk errors.
 pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyReport, Error> {
@@ -135,7 +135,9 @@ pub(crate) fn verify_with_segment_bytes(
         ..VerifyReport::default()
     };
 
-    if directory.segments.is_empty() && directory.clean_mark == CleanMarkState::Absent {
+    let has_mark = directory.clean_mark != CleanMarkState::Absent
+        || directory.successor_mark == SuccessorMark::Valid;
+    if directory.segments.is_empty() && !has_mark {
         return Err(Error::NoLog { directory: "the directory".to_owned() });
     }
 
@@ -157,6 +159,7 @@ pub(crate) fn verify_with_segment_bytes(
         let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
         check::check_chain(&mut disk, &mut bytes, &directory, identity, &mut report)?;
         check::check_no_gap(&mut report, &directory, identity);
+        check::check_last_segment(&mut disk, &bytes, &directory, &mut report)?;
     } else {
         check::check_unidentified(&mut disk, &directory, &mut report)?;
     }

@@ -117,8 +117,8 @@ impl Wal {
     /// # Errors
     /// - [`Error::NoLog`]: the directory holds no log, and [`WalOptions::create`] is not set.
     /// - [`Error::Locked`]: the log is already open.
-    /// - [`Error::Corrupt`] if durable bytes are corrupt, and the other refusals of recovery:
-    ///   nothing was changed.
+    /// - [`Error::Corrupt`] if durable bytes are corrupt or a segment file is lost, and the other
+    ///   refusals of recovery: nothing was changed. [`ReadOnlyWal::salvage`] reads what is left.
     /// - Disk errors.
     ///
     /// # Durability

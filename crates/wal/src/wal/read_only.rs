@@ -68,7 +68,7 @@ impl ReadOnlyWal {
     /// # Errors
     /// [`Error::Recycled`] if the log starts after `from`. The iterator ends with that error if the
     /// owner recycles records before they are read. If the log was closed cleanly, an invalid block
-    /// ends the iterator with [`Error::Corrupt`].
+    /// ends the iterator with [`Error::Corrupt`]. So does a lost segment of a standalone log.
     pub fn records(
         &mut self,
         from: Lsn,

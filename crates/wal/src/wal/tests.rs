@@ -144,16 +144,15 @@ fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_r
     };
     fail_with(&wal, Box::new(fails));
     // More than the existing segments can take.
-    let mut last = Lsn::ZERO;
-    for n in 1..40 {
-        last = wal.append(record(n)).expect("fewer bytes are pending than allowed").end;
-    }
+    let append = |n| wal.append(record(n)).expect("fewer bytes are pending than allowed").end;
+    let ends: Vec<Lsn> = (1..40).map(append).collect();
+    let last = ends[38];
     refusals.recv().expect("the log creates a segment");
     // The log retries, and is refused again.
     refusals.recv().expect("the log tries again to create a segment");
     // Other threads write the blocks that fit, so the refusals do not show that they are done.
-    let acked = wal.wait_durable(Lsn(1 << 20)).blocking().expect("the first segment has room");
-    assert!(acked < last && acked >= Lsn(1 << 20), "{acked} of {last}");
+    let acked = wal.wait_durable(ends[8]).blocking().expect("the first segment has room");
+    assert!(acked < last, "{acked} of {last}");
     assert!(matches!(wal.disk_full(), Ok(Some(DiskError::NoSpace { .. }))));
     let before = readable(&wal);
     assert!((10..40).contains(&before), "{before}");
@@ -282,6 +281,7 @@ fn a_poisoned_log_fails_every_waiter_and_every_later_caller() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(dir.path(), &options).expect("a new log");
+    wal.wait_durable(wal.end()).blocking().expect("the log has begun to write");
     let mut reader = wal.reader(Lsn::ZERO).expect("a reader");
     let mut durable = wal.subscribe();
     let cause = broken();

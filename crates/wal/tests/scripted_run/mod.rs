@@ -53,6 +53,8 @@ pub(crate) struct ExpectedLog {
     pub(crate) ends: BTreeMap<Lsn, RunningHash>,
     /// Everything before this LSN may be recycled.
     pub(crate) floor: Lsn,
+    /// Whether the log has acknowledged something since the last recovery began.
+    pub(crate) has_written: bool,
 }
 
 impl ExpectedLog {
@@ -86,6 +88,20 @@ impl ExpectedLog {
         let report = report.unwrap_or_else(|error| panic!("{at}: {error}"));
         assert_eq!(report.findings, [], "{at}");
         assert_eq!((report.end, report.hash), (found.end, found.hash), "{at}: not durable");
+    }
+
+    /// Deletes the last segment with acknowledged bytes, and all later ones. The log must then be
+    /// refused.
+    pub(crate) fn check_loss_is_refused(&self, disk: &SimDisk, at: &str) {
+        let last = (self.acked.0 - 1) / SEGMENT;
+        for file in disk.files() {
+            if matches!(file, FileId::Segment(number) if number >= last) {
+                disk.remove_file(file);
+            }
+        }
+
+        let found = recover(&mut disk.reopen(), &recover_options(None));
+        assert!(found.as_ref().is_err_and(Error::is_corruption), "{at}: {found:?}");
     }
 }
 
@@ -201,6 +217,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
         truncate_at: Option<Lsn>,
         room_bytes: u64,
     ) -> Result<Self, Error> {
+        disk.expected.has_written = false;
         let recovered = recover(disk, &recover_options(truncate_at))?.expect("there is a log");
         assert!(recovered.end >= disk.expected.acked);
         if truncate_at.is_some() {
@@ -282,6 +299,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
         }
 
         self.durable.advance(self.log.durable());
+        self.disk.expected.has_written |= self.log.durable() > self.disk.expected.acked;
         self.disk.expected.acked = self.disk.expected.acked.max(self.log.durable());
         let poison = self.log.poison().cloned().map(|cause| Error::Poisoned { cause });
         if let Some(error) = &poison {

@@ -22,6 +22,7 @@ use outrigger_wal::{
 pub(crate) const LOG: LogId = LogId(0x5EED);
 pub(crate) const SHARD: ShardId = ShardId(3);
 pub(crate) const SEGMENT: u64 = 1 << 20;
+pub(crate) const SUCCESSOR_MARK: FileId = FileId::Prepared(u32::MAX - 4);
 pub(crate) const HERE: InstanceId = InstanceId(1);
 pub(crate) const THERE: InstanceId = InstanceId(2);
 

@@ -27,6 +27,8 @@ use outrigger_wal::{
     LsnRange, Micros, RecordFlag, RecoveredLog, ShardId,
 };
 
+use crate::support::SUCCESSOR_MARK;
+
 pub(crate) const LOG: LogId = LogId(0xA11CE);
 pub(crate) const SHARD: ShardId = ShardId(5);
 pub(crate) const HERE: InstanceId = InstanceId(9);
@@ -58,7 +60,7 @@ pub(crate) struct Story {
     pub(crate) deleted: u64,
     /// Number of compressed blocks that were read.
     pub(crate) compressed: u64,
-    /// Number of files that the log has created.
+    /// Number of files that the log has created for segments.
     pub(crate) created: u64,
     /// Highest LSN that a caller waits for, if the log is told so.
     pub(crate) awaited: Option<Lsn>,
@@ -166,7 +168,7 @@ impl Story {
         self.log.poll(self.now, &mut sealed, &mut out);
         for (op, io) in out {
             match io {
-                DiskOp::Create(_) => self.created += 1,
+                DiskOp::Create(file) if file != SUCCESSOR_MARK => self.created += 1,
                 DiskOp::Write { file: FileId::Segment(_), dsync: false, .. } => self.unsynced += 1,
                 DiskOp::Sync(FileId::Segment(_)) => self.syncs += 1,
                 _ => {}

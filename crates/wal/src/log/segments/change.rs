@@ -21,6 +21,8 @@ pub(super) enum SegmentOp {
     Remove(u64),
     /// A spare file is deleted.
     Discard(u32),
+    /// The successor mark is created. This is the only operation of its change.
+    Mark,
 }
 
 impl SegmentOp {
@@ -34,6 +36,7 @@ impl SegmentOp {
             }
             Self::Remove(segment) => DiskOp::Remove(FileId::Segment(segment)),
             Self::Discard(spare) => DiskOp::Remove(FileId::Prepared(spare)),
+            Self::Mark => DiskOp::Create(FileId::SUCCESSOR_MARK),
         }
     }
 }

@@ -11,6 +11,8 @@
 //! - A standalone log holds one spare file in *reserve*, and gets no new segment without it.
 //!   Recovery deletes that file when it needs room, so a log that has filled its disk can be opened,
 //!   which is the only way to recycle it.
+//! - A standalone log writes the last block of a segment only when the next segment is durable, and
+//!   records that with the *successor mark*. Recovery can then tell that a last segment is lost.
 //!
 //! A replica that fills small segments quickly prepares and recycles them in *batches*, with one
 //! directory fsync per batch. After a power cut, any subset of a batch's renames may have survived.
@@ -66,6 +68,8 @@ pub(crate) struct Segments {
     keeps_reserve: bool,
     /// A complete file that never becomes a segment.
     reserve: Option<u32>,
+    /// `None` in a replica, whose control file shows what its log must hold.
+    marking: Option<Marking>,
     /// No number is used twice, because a deleted file may reappear after a power cut.
     next_spare: u32,
     /// Segments that the log needs: from the one of the next write to the one after its end. These
@@ -79,6 +83,18 @@ pub(crate) struct Segments {
     retry_preallocation_at: Option<Micros>,
     /// Disk-full error that delays the next segment.
     fault: Option<DiskError>,
+}
+
+/// Progress of the successor mark. Each opening creates it, because recovery may have removed it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Marking {
+    /// Writes wait for the mark, and the mark waits for the segment of the next write.
+    Due,
+    Running,
+    /// The disk was full. The log must still be written and recycled, so it continues without the
+    /// mark until it gets another segment.
+    Postponed,
+    Durable,
 }
 
 impl Segments {
@@ -107,6 +123,7 @@ impl Segments {
             spares,
             keeps_reserve: options.standalone,
             reserve,
+            marking: options.standalone.then_some(Marking::Due),
             next_spare,
             needed: None,
             change: None,
@@ -137,6 +154,19 @@ impl Segments {
 
     pub(crate) fn is_ready(&self, segment: u64) -> bool {
         self.ready.contains(&segment) && !self.unsharing.delays(segment)
+    }
+
+    /// Returns whether a block of `segment` that ends at `end` may be written now.
+    pub(crate) fn may_write(&self, segment: u64, end: Lsn) -> bool {
+        match self.marking {
+            None => self.is_ready(segment),
+            Some(Marking::Due | Marking::Running) => false,
+            // ORDER: the next segment is durable before the last block of this one is written. A
+            // log whose last segment is complete would look as if it had lost the next one.
+            Some(Marking::Postponed | Marking::Durable) => {
+                self.is_ready(segment) && self.ready.contains(&(end.0 / self.segment_bytes))
+            }
+        }
     }
 
     /// Returns the number of complete files that are ready, after the segment that holds `end`.
@@ -350,6 +380,14 @@ impl Segments {
 
     /// Returns the operations that are due. Their files count as before until the change is durable.
     fn next_change(&mut self) -> Vec<SegmentOp> {
+        // ORDER: the segment in which the log ends is durable before the mark says that it exists.
+        let has_segment =
+            self.needed.as_ref().is_some_and(|needed| self.ready.contains(needed.start()));
+        if self.marking == Some(Marking::Due) && has_segment {
+            self.marking = Some(Marking::Running);
+            return vec![SegmentOp::Mark];
+        }
+
         let is_batch_due = |batch| self.retired.len() >= batch || self.missing(1).next().is_some();
         if !self.batch().is_none_or(is_batch_due) {
             return Vec::new();
@@ -392,6 +430,9 @@ impl Segments {
                     self.spares.remove(&spare);
                     self.ready.insert(segment);
                     self.unwritten.link(spare, segment);
+                    if self.marking == Some(Marking::Postponed) {
+                        self.marking = Some(Marking::Due);
+                    }
                     if self.fault.take().is_some() {
                         tracing::info!("the log's disk has space again; writing continues");
                     }
@@ -408,13 +449,23 @@ impl Segments {
                     self.spares.remove(&spare);
                     self.unwritten.discard(spare);
                 }
+                SegmentOp::Mark => self.marking = Some(Marking::Durable),
             }
         }
 
-        if let Some(fault) = change.no_space {
-            self.retry_change_at = Some(now.plus(RETRY_DELAY));
-            self.on_no_space(fault);
+        let Some(fault) = change.no_space else { return };
+        if self.marking == Some(Marking::Running) {
+            self.marking = Some(Marking::Postponed);
+            tracing::warn!(
+                %fault,
+                "cannot create the successor mark; until the log gets another segment, the loss of \
+                 its last segment may go unnoticed after a crash"
+            );
+            return;
         }
+
+        self.retry_change_at = Some(now.plus(RETRY_DELAY));
+        self.on_no_space(fault);
     }
 
     fn continue_preallocation(

@@ -137,6 +137,56 @@ fn shared_space_is_overwritten_before_it_takes_blocks_and_waits_for_room() {
     assert_eq!(harness.segments.fault(), None);
 }
 
+fn standalone(ready: Range<u64>) -> Harness {
+    let options = LogOptions { standalone: true, ..LogOptions::default() };
+    let mut harness = Harness::new(0..0, 2);
+    harness.segments = Segments::new(LogId(7), SIZE, ready, [0], &options);
+    harness
+}
+
+#[test]
+fn a_standalone_log_completes_a_segment_only_when_the_next_one_is_durable() {
+    let mut harness = standalone(0..1);
+    assert!(!harness.segments.may_write(0, Lsn(4096)), "the mark comes first");
+    harness.settle(4096);
+    assert!(harness.segments.may_write(0, Lsn(SIZE - 4096)));
+
+    while !harness.segments.is_ready(1) {
+        assert!(!harness.segments.may_write(0, Lsn(SIZE)));
+        harness.prepare(SIZE - 4096);
+        assert!(harness.complete(Ok(DiskOutput::Done)));
+    }
+    assert!(harness.segments.may_write(0, Lsn(SIZE)));
+}
+
+#[test]
+fn the_successor_mark_waits_for_the_segment_in_which_the_log_ends() {
+    let mut harness = standalone(0..1);
+    harness.settle(SIZE);
+
+    let position = |op: String| harness.completed_ops.iter().position(|other| *other == op);
+    let linked = position(format!("{} -> {}", FileId::Prepared(1), FileId::Segment(1)));
+    let synced = position("sync directory".to_owned());
+    let marked = position(format!("create {}", FileId::SUCCESSOR_MARK));
+    assert!(linked.is_some() && linked < synced && synced < marked, "{:?}", harness.completed_ops);
+}
+
+#[test]
+fn a_log_without_room_for_the_successor_mark_is_written_and_gets_it_with_the_next_segment() {
+    let mut harness = standalone(0..2);
+    harness.prepare(4096);
+    harness.complete(Err(full()));
+    harness.settle(4096);
+    assert!(harness.segments.may_write(0, Lsn(8192)));
+    assert_eq!(harness.segments.fault(), None);
+
+    harness.completed_ops.clear();
+    harness.retire_below(1);
+    harness.settle(SIZE + 4096);
+    assert!(harness.completed_ops.contains(&format!("create {}", FileId::SUCCESSOR_MARK)));
+    assert!(harness.segments.may_write(1, Lsn(2 * SIZE)));
+}
+
 #[test]
 fn retired_file_is_reused_only_after_its_renames_are_durable() {
     let mut harness = Harness::new(0..4, 2);
