@@ -32,7 +32,7 @@
 #[cfg(doc)]
 pub mod guide;
 
-pub use outrigger_net::TcpOptions;
+pub use outrigger_net::{TcpOptions, check_same_user};
 #[cfg(feature = "clap")]
 pub use outrigger_node::NodeArgs;
 pub use outrigger_node::large_map;

@@ -129,7 +129,9 @@ type SqliteNode = Node<Engine<Database>>;
 
 fn open_node(dir: &Path, address: &str, peers: &[String]) -> SqliteNode {
     let config = NodeConfig::new(dir.join(address), address, peers);
-    let config = config.with_init(true).with_takeover(TIMEOUT).with_write_timeout(TIMEOUT);
+    let is_first_start = !config.data_dir.exists();
+    let config =
+        config.with_init(is_first_start).with_takeover(TIMEOUT).with_write_timeout(TIMEOUT);
     Node::open_with_blocking(config, Engine::new(Database::open)).unwrap()
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use outrigger::{Node, NodeConfig, StateMachine};
+use outrigger::{Node, NodeConfig, StateMachine, check_same_user};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -50,22 +50,30 @@ impl StateMachine for Accounts {
 /// An error closes the connection, so the client learns that its command is in doubt.
 async fn serve(node: Node<Accounts>, mut client: TcpStream) -> Result<(), Error> {
     let (input, mut output) = client.split();
-    let mut lines = BufReader::new(input).lines();
-    while let Some(line) = lines.next_line().await? {
+    let mut input = BufReader::new(input);
+    let mut line = String::new();
+
+    // Half a line is no request, because its client has died.
+    while input.read_line(&mut line).await? > 0 && line.ends_with('\n') {
         let reply = node.write(serde_json::from_str(&line)?).await?;
         output.write_all(format!("{reply:?}\n").as_bytes()).await?;
+        line.clear();
     }
     Ok(())
 }
 
-/// Waits for a client. An error, such as a lack of file descriptors, must not stop the node.
-async fn accept(port: &TcpListener) -> TcpStream {
+/// Waits for a client. This protocol has no login, so only `--plaintext` admits other users and
+/// hosts. An error, such as a lack of file descriptors, must not stop the node.
+async fn accept(port: &TcpListener, plaintext: bool) -> TcpStream {
     loop {
         match port.accept().await {
-            Ok((client, _)) => return client,
-            Err(error) => tracing::warn!(%error, "cannot accept a client"),
+            Ok((client, _)) if plaintext || check_same_user(&client).is_ok() => return client,
+            Ok((_, peer)) => tracing::debug!(%peer, "refusing a client of another user or host"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a client");
+                sleep(Duration::from_millis(100)).await;
+            }
         }
-        sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -80,6 +88,7 @@ fn main() -> ExitCode {
 async fn run() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
+    let plaintext = config.plaintext;
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
     let node = Node::<Accounts>::open(config).await?;
 
@@ -88,7 +97,7 @@ async fn run() -> Result<(), Error> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         tokio::select! {
-            client = accept(&port) => {
+            client = accept(&port, plaintext) => {
                 tokio::spawn(serve(node.clone(), client));
             }
             reason = node.failed() => return Err(reason.into()),

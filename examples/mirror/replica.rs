@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::replica::{CommitLoss, MirroredLog, MirroredLogOptions};
+use outrigger::tls::Secret;
 use outrigger::{ErrorKind, ReplicaSettings};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use crate::{Error, stop_signal, wire};
 
 /// Far below the defaults, so that a few thousand records make the primary recycle its log.
 const SEGMENT_BYTES: u64 = 1 << 20;
+const SECRET_VARIABLE: &str = "OUTRIGGER_SECRET";
 const RECORD: &[u8] = &[b'x'; 1024];
 const BATCH_RECORDS: usize = 200;
 /// Keeps a base backup that fails at once, as on a full disk, from being retried in a busy loop.
@@ -47,9 +49,13 @@ pub(crate) async fn run(
     settings.retain_bytes = SEGMENT_BYTES;
     let mut options = MirroredLogOptions::new(dir, address, cluster)
         .with_segment_bytes(SEGMENT_BYTES)
-        .with_settings(settings)
-        .with_plaintext(true);
+        .with_settings(settings);
     options.log = shard.log;
+
+    // Without a secret, a replica listens only on loopback, and admits only its own user.
+    if std::env::var_os(SECRET_VARIABLE).is_some() {
+        options.tls = Some(Secret::from_env(SECRET_VARIABLE)?.into());
+    }
 
     let mut log = open(options.clone(), authority.to_owned()).await?;
     let join = ReplicaRequest::Join { address: address.to_owned(), log: Some(log.log_id()) };

@@ -50,12 +50,24 @@ pub(crate) fn serve<R: DeserializeOwned, A: Serialize>(
             };
 
             scope.spawn(move || {
-                let answer = receive(&stream).and_then(answer).map_err(|error| error.to_string());
+                let answer = admit(&stream)
+                    .and_then(|()| receive(&stream))
+                    .and_then(answer)
+                    .map_err(|error| error.to_string());
                 // A caller that has left needs no answer.
                 send(&stream, &answer).ok();
             });
         }
     });
+}
+
+/// Stands for your own authentication. A loopback port admits only this user and root, while a port
+/// at any other address trusts its network.
+fn admit(stream: &TcpStream) -> Result<(), Error> {
+    if stream.local_addr()?.ip().is_loopback() {
+        outrigger::check_same_user(stream)?;
+    }
+    Ok(())
 }
 
 fn send(mut stream: &TcpStream, message: &impl Serialize) -> Result<(), Error> {
@@ -67,5 +79,8 @@ fn receive<M: DeserializeOwned>(stream: &TcpStream) -> Result<M, Error> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut line = String::new();
     BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line)?;
+    if !line.ends_with('\n') {
+        return Err("the connection has closed within a message".into());
+    }
     Ok(serde_json::from_str(&line)?)
 }

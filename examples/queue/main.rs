@@ -5,7 +5,7 @@ mod queue;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use outrigger::{External, Node, NodeConfig, ReadLevel, WriteOptions};
+use outrigger::{External, Node, NodeConfig, ReadLevel, WriteOptions, check_same_user};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -50,23 +50,31 @@ async fn execute(node: &QueueNode, queue: &Queue, command: Command) -> Result<Re
 }
 
 async fn serve(node: QueueNode, queue: Queue, client: TcpStream) -> Result<(), Error> {
-    let mut lines = BufReader::new(client).lines();
-    while let Some(line) = lines.next_line().await? {
+    let mut client = BufReader::new(client);
+    let mut line = String::new();
+
+    // Half a line is no request, because its client has died.
+    while client.read_line(&mut line).await? > 0 && line.ends_with('\n') {
         let reply = execute(&node, &queue, serde_json::from_str(&line)?).await?;
         let json = serde_json::to_string(&reply)? + "\n";
-        lines.get_mut().write_all(json.as_bytes()).await?;
+        client.write_all(json.as_bytes()).await?;
+        line.clear();
     }
     Ok(())
 }
 
-/// Waits for a client. An error, such as a lack of file descriptors, must not stop the node.
-async fn accept(port: &TcpListener) -> TcpStream {
+/// Waits for a client. This protocol has no login, so only `--plaintext` admits other users and
+/// hosts. An error, such as a lack of file descriptors, must not stop the node.
+async fn accept(port: &TcpListener, plaintext: bool) -> TcpStream {
     loop {
         match port.accept().await {
-            Ok((client, _)) => return client,
-            Err(error) => tracing::warn!(%error, "cannot accept a client"),
+            Ok((client, _)) if plaintext || check_same_user(&client).is_ok() => return client,
+            Ok((_, peer)) => tracing::debug!(%peer, "refusing a client of another user or host"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a client");
+                sleep(Duration::from_millis(100)).await;
+            }
         }
-        sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -81,6 +89,7 @@ fn main() -> ExitCode {
 async fn run() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
+    let plaintext = config.plaintext;
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
 
     // The node fills the queue from its snapshot and its log, and we keep a handle to it.
@@ -93,7 +102,7 @@ async fn run() -> Result<(), Error> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         tokio::select! {
-            client = accept(&port) => {
+            client = accept(&port, plaintext) => {
                 tokio::spawn(serve(node.clone(), queue.clone(), client));
             }
             reason = node.failed() => return Err(reason.into()),

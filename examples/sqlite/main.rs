@@ -24,6 +24,7 @@ fn main() -> ExitCode {
 async fn run_server() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
+    let plaintext = config.plaintext;
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?)?;
     let node = Node::open_with(config, Engine::new(Database::open)).await?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -32,7 +33,9 @@ async fn run_server() -> Result<(), Error> {
     let state = node.handle().clone();
     let status = node.status();
     let primary_address = move || status.borrow().primary_client_address.clone();
-    std::thread::spawn(move || server::serve(&port, &state, primary_address));
+    std::thread::spawn(move || {
+        server::serve(server::clients(&port, plaintext), &state, primary_address)
+    });
 
     tokio::select! {
         failure = node.failed() => return Err(failure.into()),

@@ -2,17 +2,19 @@
 //! line, and gets a line of JSON back.
 
 use std::convert::Infallible;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use outrigger::{Engine, PrimaryGuard, ReadLevel, StateHandle, TcpOptions};
+use outrigger::{Engine, PrimaryGuard, ReadLevel, StateHandle, TcpOptions, check_same_user};
 use rusqlite::ffi::{SQLITE_CONSTRAINT_COMMITHOOK, SQLITE_FULL, SQLITE_INTERRUPT, SQLITE_READONLY};
 use rusqlite::types::ValueRef::{Blob, Integer, Null, Real, Text};
 use rusqlite::{Connection, Row, params_from_iter, types::Value};
 use serde_json::{Value as Json, json};
+use socket2::Socket;
 
 use super::database::{Database, Error, INTERRUPT_STEPS};
 use super::session::Session;
@@ -26,17 +28,31 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Accepts the clients of a port. This protocol has no login, so only `plaintext` admits other users
+/// and hosts.
+pub(crate) fn clients(
+    port: &TcpListener,
+    plaintext: bool,
+) -> impl Iterator<Item = io::Result<Socket>> {
+    let is_admitted = move |stream: &TcpStream| plaintext || check_same_user(stream).is_ok();
+    let admitted = port.incoming().filter(move |stream| stream.as_ref().map_or(true, is_admitted));
+    admitted.map(|stream| stream.inspect(watch_for_silence).map(Socket::from))
+}
+
+/// Makes a connection fail if the client's host has gone.
+pub(crate) fn watch_for_silence(stream: &impl AsFd) {
+    let tcp = TcpOptions::default().with_keepalive(SILENCE_LIMIT / 4);
+    tcp.with_user_timeout(SILENCE_LIMIT).apply_to(stream);
+}
+
 /// Serves each client on a thread. `primary_address` returns where to send a client that cannot be
 /// served here.
 pub(crate) fn serve(
-    port: &TcpListener,
+    clients: impl Iterator<Item = io::Result<Socket>>,
     state: &StateHandle<Engine<Database>>,
     primary_address: impl Fn() -> Option<String> + Sync,
 ) {
-    let tcp =
-        TcpOptions::default().with_keepalive(SILENCE_LIMIT / 4).with_user_timeout(SILENCE_LIMIT);
-    let serve_client = |stream: TcpStream| {
-        tcp.apply_to(&stream);
+    let serve_client = |stream: Socket| {
         stream.set_write_timeout(Some(IDLE_LIMIT))?;
 
         let stream = Arc::new(stream);
@@ -49,7 +65,7 @@ pub(crate) fn serve(
     };
 
     thread::scope(|scope| {
-        for stream in port.incoming() {
+        for stream in clients {
             let started = stream.and_then(|stream| {
                 thread::Builder::new().spawn_scoped(scope, || serve_client(stream))
             });
@@ -158,8 +174,8 @@ fn read_on_mirror(
 }
 
 struct Client<'a> {
-    stream: &'a Arc<TcpStream>,
-    requests: BufReader<&'a TcpStream>,
+    stream: &'a Arc<Socket>,
+    requests: BufReader<&'a Socket>,
 }
 
 impl Client<'_> {

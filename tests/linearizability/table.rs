@@ -110,6 +110,11 @@ impl ExternalStateMachine for Table {
         fs::write(dir.join("rows"), serde_json::to_vec(&rows).unwrap()).map_err(StoreError::other)
     }
 
+    fn verify(&self, dir: &Path) -> Result<(), StoreError> {
+        let json = fs::read(dir.join("rows")).map_err(StoreError::other)?;
+        serde_json::from_slice::<Self::Capture>(&json).map(drop).map_err(StoreError::other)
+    }
+
     fn restore(&self, dir: &Path) -> Result<(), StoreError> {
         self.reset()?;
         self.restores.fetch_add(1, SeqCst);

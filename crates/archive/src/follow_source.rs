@@ -87,7 +87,7 @@ impl FollowSource {
     /// # Errors
     /// The archive lacks some of the log that leads there.
     pub fn expanded(&self, inventory: &Inventory) -> Result<Option<Self>> {
-        let plan = inventory.plan(&Target::Latest)?;
+        let plan = inventory.plan_consistent(&Target::Latest)?;
         let own = inventory.cluster.period(self.layout)?;
         let version = |layout: &Layout| layout.map.as_ref().map(|map| map.version);
         if version(&plan.layout) <= version(&own.layout) {

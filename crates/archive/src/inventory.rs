@@ -327,6 +327,32 @@ impl Inventory {
         if self.accepts_nearest {
             return self.plan_nearest(target);
         }
+
+        let plan = self.plan_consistent(target)?;
+        match self.cut_short_by(&plan).filter(|_| *target == Target::Latest) {
+            Some(shard) => Err(ArchiveError::NotRestorable(format!(
+                "the archive has later commits of content {shard}, but no state of all contents \
+                 that includes them, because the cluster was being expanded. It reaches {}; give a \
+                 time, or ask for the nearest restorable state",
+                plan.time
+            ))),
+            None => Ok(plan),
+        }
+    }
+
+    /// Returns a shard whose archived log goes on after the end of a plan, or is not in it at all.
+    fn cut_short_by(&self, plan: &Plan) -> Option<i32> {
+        let is_cut_short = |manifest: &&Manifest| {
+            let planned = plan.shards.iter().find(|planned| planned.shard == manifest.shard);
+            let archived = manifest.windows().next().map(|window| window.end);
+            planned.map(|planned| planned.end.lsn) < archived
+        };
+        self.present_shards().find(is_cut_short).map(|manifest| manifest.shard)
+    }
+
+    /// As [`Self::plan`], for a reader that goes on to follow the archive, and so loses nothing if
+    /// the latest state ends before the log of some shards.
+    pub(crate) fn plan_consistent(&self, target: &Target) -> Result<Plan> {
         let plan = self.plan_listed(target)?.ok_or_else(|| self.lacks(target))?;
 
         if !matches!(target, Target::Name(_))

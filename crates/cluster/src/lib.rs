@@ -41,7 +41,9 @@ pub use client::locator::{BlockingLocator, Locator};
 pub use client::routes::{Primary, Routes};
 pub use daemon::cluster_instance::{ClusterInstance, instance_data_dir};
 pub use daemon::monitoring::{Unhealthy, process_health};
+pub use outrigger_node::Subject;
 pub use outrigger_wal::ShardId;
+pub use service::client_access::ClientAccess;
 pub use service::usage::record_commit;
 
 /// What Outrigger's other crates and its tests need. Any release may change it.
@@ -114,6 +116,7 @@ pub mod internals {
     };
     pub use crate::service::announcer::Announcer;
     pub use crate::service::application::{Application, ApplicationRequests, ClientRouter};
+    pub use crate::service::client_access::PortSecurity;
     pub use crate::service::client_port::{ClientPort, RoutedRequests};
     pub use crate::service::partition_map_writer::{PartitionMapError, PartitionMapWriter};
     pub use crate::service::routing_table::{

@@ -425,7 +425,12 @@ impl Service {
 }
 
 impl ApplicationRequests for Service {
-    fn set_replica(&self, replica: &Replica, _: outrigger_cluster::internals::Announcer) {
+    fn set_replica(
+        &self,
+        replica: &Replica,
+        _: outrigger_cluster::internals::Announcer,
+        _: outrigger_cluster::internals::PortSecurity,
+    ) {
         Self::set_replica(self, replica);
     }
 

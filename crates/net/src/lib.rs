@@ -50,6 +50,7 @@ mod peer_identity;
 mod platform;
 mod receiver;
 mod rpc;
+mod same_user;
 mod sender;
 mod service;
 mod shard_config;
@@ -63,6 +64,7 @@ pub use message::{
 };
 pub use peer_identity::Names;
 pub use receiver::{Receiver, ReceiverStage};
+pub use same_user::check_same_user;
 pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
 pub use shard_config::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,

@@ -97,7 +97,7 @@ pub struct ReplicaInfo {
     /// has lost data. A member of a larger set may lag.
     pub is_member: bool,
     /// Whether an administrator keeps the replica out: its primary neither connects to it nor
-    /// accepts its connections. Never set for a member.
+    /// accepts its connections. Never set for a member. A group sets it for a node that was replaced.
     pub excluded: bool,
     /// Decides whether the primary makes it a member once it has caught up.
     pub kind: ReplicaKind,

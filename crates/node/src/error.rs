@@ -74,7 +74,8 @@ pub enum ErrorKind {
     InvalidData,
     /// Acknowledged log fails its checksums.
     CorruptLog,
-    /// A snapshot fails its checksum, or a state on disk reports that it is corrupt.
+    /// A snapshot fails its checksum, a state on disk reports that it is corrupt, or the state
+    /// differs from that of the other replicas.
     CorruptState,
     /// A snapshot did not read back as the state from which it was taken.
     UnreadableSnapshot,
@@ -101,6 +102,8 @@ pub enum ErrorKind {
     Archive,
     /// The replica has failed, or is closed.
     Closed,
+    /// Too many reads or change feeds are waiting. The request can be repeated after a pause.
+    Overloaded,
 }
 
 impl Error {
@@ -293,8 +296,17 @@ impl From<ReplicaError> for Error {
             _ => ErrorKind::InvalidData,
         };
 
+        let advice = match &error {
+            ReplicaError::Disk(DiskError::NotFound { .. })
+            | ReplicaError::Log(LogError::Io(DiskError::NotFound { .. })) => {
+                "put it back, or mount its volume; if it is lost and other replicas have the data, \
+                 move the whole data directory away, and start with an empty one"
+            }
+            _ => "",
+        };
+
         // Callers look for the specific error, so it is taken out of its wrapper.
-        let described = Self::new(kind, &error);
+        let described = Self::new(kind, &error).with_advice(advice);
         match error {
             ReplicaError::Store(inner) => described.with_inner(inner),
             ReplicaError::Log(inner) => described.with_inner(inner),

@@ -25,6 +25,7 @@ mod handle;
 mod host;
 mod identity;
 mod node_core;
+mod overload;
 mod parts;
 mod primary_silence;
 mod process;
@@ -82,14 +83,16 @@ pub mod internals {
     #[cfg(feature = "tls")]
     pub use crate::identity::dev_ca::CertificateAuthority;
     #[cfg(feature = "tls")]
-    pub use crate::identity::{EXPIRY_WARNING, Expiry, ReloadFailure, Revocations, credentials};
+    pub use crate::identity::{
+        EXPIRY_WARNING, Expiry, ReloadFailure, Revocations, accept_client, credentials,
+    };
     pub use crate::primary_silence::PrimarySilence;
     pub use crate::process::{build_runtime, random, replica_error, spawn_thread};
     pub use crate::release::{
         Release, ReleaseRequest, check_release, record_release, serve_release,
     };
     pub use crate::sessions::{Known, SessionLimits, Sessions, WriteName};
-    pub use crate::state_machine::{OnDiskStore, copy_through_snapshot};
+    pub use crate::state_machine::{CommandLayout, OnDiskStore, copy_through_snapshot};
     pub use crate::voter_client::{VoterClient, VoterEvent};
     pub use crate::voter_host::{VoterHost, vote_slots};
 

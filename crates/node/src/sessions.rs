@@ -4,7 +4,8 @@
 //! The table is part of the replicated state, so it is the same on every replica. It keeps the
 //! results of the latest writes of the most recently active sessions. For an evicted session it
 //! records only that the session has ended, so that a late retry is rejected instead of applied
-//! twice.
+//! twice. That record is dropped in the end too, but an id that a node has [issued](issue) contains
+//! an LSN, by which the table still recognises a session that it may have forgotten.
 //!
 //! A store either serializes the whole table, or keeps it as key-value pairs so that a write
 //! changes only a few entries. Each key starts with a prefix byte that the store chooses, and
@@ -24,8 +25,26 @@ use outrigger_wal::Lsn;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Number of ended sessions that are remembered. The id of an older one counts as new.
+/// Number of ended sessions that are remembered. An older id counts as new, unless it was issued.
 const MAX_ENDED: usize = 1 << 18;
+
+/// From its highest bit, an issued id has this mark in 44 bits, the LSN of its issue in MiB in 36,
+/// and a number in 48. The mark is long enough that no id which a program draws will have it.
+const ISSUED_MARK: u128 = 0xE55_107D_1D5A;
+const MARK_SHIFT: u32 = 84;
+const LSN_SHIFT: u32 = 48;
+const LSN_UNIT_SHIFT: u32 = 20;
+
+/// Returns the id of a new session. `committed` must not be after any record that the session writes.
+pub(crate) fn issue(committed: Lsn, number: u64) -> u128 {
+    let lsn = u128::from(committed.0 >> LSN_UNIT_SHIFT).min((1 << (MARK_SHIFT - LSN_SHIFT)) - 1);
+    (ISSUED_MARK << MARK_SHIFT) | (lsn << LSN_SHIFT) | (u128::from(number) % (1 << LSN_SHIFT))
+}
+
+fn issued_at(session: u128) -> Option<u64> {
+    let lsn = (session % (1 << MARK_SHIFT)) >> LSN_SHIFT << LSN_UNIT_SHIFT;
+    u64::try_from(lsn).ok().filter(|_| session >> MARK_SHIFT == ISSUED_MARK)
+}
 
 const SESSION: u8 = 1;
 const WRITE: u8 = 2;
@@ -181,6 +200,23 @@ impl<T> Sessions<T> {
             self.open.get(&name.session).and_then(|session| session.replies.first_key_value());
         self.ended.oldest_first.len() >= MAX_ENDED
             && first.is_none_or(|(first, _)| name.sequence < *first)
+    }
+
+    /// Returns whether an issued session that the table does not know must not begin with the record
+    /// at `at`, because it may have ended and been forgotten.
+    ///
+    /// A session is issued before it writes, and writes before it ends. So each forgotten one was
+    /// issued before the oldest remembered one has ended.
+    pub(crate) fn has_expired(&self, session: u128, at: Lsn) -> bool {
+        let Some(issued) = issued_at(session).filter(|_| !self.open.contains_key(&session)) else {
+            return false;
+        };
+        let ended = &self.ended.oldest_first;
+        let oldest_end = ended.front().filter(|_| ended.len() >= MAX_ENDED).map(|(end, _)| *end);
+
+        // An id from another log, or from log that a forced recovery has given up, could write
+        // before its LSN, and would then escape the first condition.
+        oldest_end.is_some_and(|end| issued < end) || at.0 < issued
     }
 
     /// Remembers the result of a write whose record starts at `at`, unless its session has ended.
@@ -404,6 +440,25 @@ mod tests {
         table.insert(name(1, 6), Lsn(u64::MAX), 0, SMALL);
         assert!(table.may_be_forgotten(name(1, 5)));
         assert!(!table.may_be_forgotten(name(1, 7)));
+    }
+
+    #[test]
+    fn an_issued_session_stays_ended_when_its_id_is_forgotten() {
+        const MIB: u64 = 1 << 20;
+        let mut table = Sessions::default();
+        let early = issue(Lsn(MIB), 1);
+        assert!(table.has_expired(early, Lsn(MIB - 1)) && !table.has_expired(early, Lsn(MIB)));
+        table.insert(name(early, 1), Lsn(MIB), 0, SMALL);
+
+        let mut at = Lsn(MIB);
+        for session in (1..).take(MAX_ENDED + 2) {
+            at = at.saturating_add(64);
+            table.insert(name(session, 1), at, 0, SMALL);
+        }
+
+        assert_eq!(table.find(name(early, 1)), Known::New);
+        assert!(table.has_expired(early, at));
+        assert!(!table.has_expired(issue(at, 1), at) && !table.has_expired(u128::MAX, at));
     }
 
     #[test]

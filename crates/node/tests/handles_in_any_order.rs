@@ -43,7 +43,7 @@ impl Group<'_> {
         let mut config =
             NodeConfig::new(self.dir.join(at.to_string()), &self.peers[at], &self.peers);
         config.write_timeout = Duration::from_millis(500);
-        config.init = true;
+        config.init = !config.data_dir.exists();
 
         // A dropped node may still hold its files for a moment.
         let node = eventually("the node opens", || Node::open_blocking(config.clone()));

@@ -183,6 +183,9 @@ rules! {
     /// S14: a join leaves an odd number of voters. Without this rule nothing is lost, but the death
     /// of the new node may stop the group for good.
     S14OddVoters: GrowthSimulator;
+    /// S14: a node that joins takes the place of a voter that is gone. Without this rule nothing is
+    /// lost, but replacing the nodes one at a time stops the group for good.
+    S14Replacement: GrowthSimulator;
     /// S14: a node that was removed does not add itself again.
     S14Removed: GrowthSimulator;
 }

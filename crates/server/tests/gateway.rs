@@ -145,8 +145,18 @@ fn the_gateway_stays_on_its_host_and_silent_clients_lock_nobody_out() {
     }
 
     let gateway = Gateway::start(&hosts, "--timeout 0.1");
-    let _silent: Vec<_> = (0..300).map(|_| gateway.send("")).collect();
+    let slow: Vec<_> = (0..300).map(|_| gateway.send("GET")).collect();
     assert_eq!(gateway.ask("GET /row?key=a").0, 503);
+    drop(slow);
+
+    // A silent connection takes no place, so a request needs none of them to be closed.
+    let gateway = Gateway::start(&hosts, "--timeout 0.1");
+    let silent: Vec<_> = (0..300).map(|_| gateway.send("")).collect();
+    assert_eq!(gateway.ask("GET /row?key=a").0, 503);
+    for stream in silent {
+        stream.set_nonblocking(true).unwrap();
+        assert!(stream.peek(&mut [0]).is_err(), "it was closed");
+    }
 }
 
 #[test]
@@ -246,7 +256,7 @@ fn curl_and_python_see_no_error_while_a_data_host_and_the_coordinators_host_are_
 
 pub(crate) struct Gateway {
     process: Process,
-    address: String,
+    pub(crate) address: String,
 }
 
 impl Gateway {

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use outrigger_testkit::{Process, eventually};
 
+use crate::gateway::Gateway;
 use crate::support::BINARY;
 use crate::support::hosts::{Hosts, MIRROR, PATIENT, STANDBY};
 
@@ -148,5 +149,35 @@ fn a_rebuild_by_root_writes_nowhere_that_the_service_could_not() {
         let rebuild = format!("rebuild -a --config {CONFIG} --from sdw1:6000");
         cluster.expect_refusal(&rebuild, "Permission denied");
         assert_eq!(cluster.shell("ls -A of-root").ok(), "");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn without_tls_a_stranger_is_refused_by_the_cluster_and_by_the_gateway() {
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
+    cluster.ask("kv put card private").ok();
+    cluster
+        .shell(&format!("install -C {BINARY} outrigger && chmod 755 . && chmod 644 cluster.toml"))
+        .ok();
+    let as_stranger = |line: &str| {
+        cluster.shell(&format!(
+            "setpriv --reuid {STRANGER} --regid {STRANGER} --clear-groups env -i {line}"
+        ))
+    };
+
+    for verb in ["kv scan", "stop -a"] {
+        let refused =
+            as_stranger(&format!("./outrigger {verb} --cluster cluster.toml --timeout 5"));
+        assert!(refused.err.contains(&format!("not user {STRANGER}")), "{}", refused.err);
+    }
+
+    for (option, status) in [("", "403"), ("--all-users", "200")] {
+        let gateway = Gateway::start(&cluster, &format!("--timeout 60 {option}"));
+        let (host, port) = gateway.address.split_once(':').unwrap();
+        let request = format!(
+            "/bin/bash -c 'exec 3<>/dev/tcp/{host}/{port}; printf \"GET /row?key=card HTTP/1.0\\r\\n\\r\\n\" >&3; head -n 1 <&3'"
+        );
+        assert!(as_stranger(&request).ok().contains(status), "{option}");
     }
 }

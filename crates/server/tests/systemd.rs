@@ -47,16 +47,12 @@ fn a_reload_does_not_leave_running_instances_with_other_certificates_than_their_
 }
 
 #[test]
-fn an_agent_warns_if_another_user_could_replace_its_directory() {
+fn an_agent_refuses_a_directory_that_another_user_could_replace() {
     let hosts = Hosts::new(1, 1, "");
     hosts.shell("chmod 777 data/sdw1").ok();
-    let _unit = Unit::start(&hosts);
 
-    // A thread of its own writes the log, so the warning may appear after the agent is ready.
-    eventually("the agent has logged its warning", || {
-        let log = fs::read_to_string(hosts.path("agent.log")).unwrap();
-        if log.contains("sdw1 is writable by everybody") { Ok(()) } else { Err(log) }
-    });
+    let error = hosts.ask(&format!("agent --config {FILE}")).error(2);
+    assert!(error.contains("sdw1 is writable by everybody"), "{error}");
 }
 
 #[test]

@@ -152,10 +152,16 @@ fn a_public_port_in_plaintext_needs_the_plaintext_key() {
 }
 
 #[test]
-fn without_tls_an_agent_logs_that_every_local_user_is_an_administrator() {
+fn without_tls_an_agent_logs_whom_it_admits_and_refuses_a_directory_that_others_can_write() {
     let mut hosts = Hosts::new(1, 1, "");
+    for (mode, path) in [("777", "data/sdw1"), ("1777", "data/sdw1/agent")] {
+        hosts.shell(&format!("mkdir -p data/sdw1/agent && chmod {mode} {path}")).ok();
+        hosts.expect_refusal("agent --config data/sdw1/etc/agent.toml", "writable by everybody");
+        hosts.shell(&format!("chmod 700 {path}")).ok();
+    }
+
     hosts.start_agent(1);
-    eventually("the agent warns", || {
-        hosts.shell("grep 'every user of this machine is an administrator' data/sdw1/etc/agent.log")
+    eventually("the agent logs it", || {
+        hosts.shell("grep 'only this user and root are admitted' data/sdw1/etc/agent.log")
     });
 }

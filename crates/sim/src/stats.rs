@@ -134,6 +134,8 @@ counters! {
     removed_joiners [Group Growth] "removed nodes that went on running with their files";
     removed_unfinished_joiners [Group Growth] "such nodes that had never been members";
     emptied_seeds [Group Growth] "seeds restarted onto empty disks";
+    replacements [Group Growth] "new nodes that were started in place of a voter that left unannounced";
+    returned_voters [Group Growth] "such voters that were only slow";
 
     rolled_nodes [Ordinary] "nodes restarted with their files in a rolling restart";
     emptied_nodes [Ordinary] "nodes restarted onto empty disks";

@@ -55,7 +55,8 @@ fn run_node(dir: &Path, host: &str, hosts: &[String]) -> Result<(), Error> {
     let peers = hosts.iter().map(|host| format!("{host}:{NODE_PORT}"));
     let config = NodeConfig::new(dir, format!("{host}:{NODE_PORT}"), peers).with_init(true);
     let node = Node::open_with_blocking(config, Engine::new(database::Database::open))?;
-    server::serve(&TcpListener::bind((host, CLIENT_PORT))?, node.handle(), || None);
+    let port = TcpListener::bind((host, CLIENT_PORT))?;
+    server::serve(server::clients(&port, false), node.handle(), || None);
     Ok(())
 }
 

@@ -224,8 +224,7 @@ impl Warehouse {
         loop {
             let primary = self.locator.primary(content).await?;
             let attempt = async {
-                let stream = self.locator.connect(&primary.addresses).await?;
-                work(&mut Connection::new(stream)).await
+                work(&mut Connection::open(&self.locator, &primary.addresses).await?).await
             };
 
             // A query may take any time, so only the coordinator can tell that a primary is lost.

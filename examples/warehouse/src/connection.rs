@@ -2,13 +2,14 @@
 
 use std::io::{self, ErrorKind};
 
+use outrigger_cluster::Locator;
 use rusqlite::ffi::SQLITE_CONSTRAINT_PRIMARYKEY;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
 use crate::Error;
 use crate::error::Refusal;
+use crate::tls_port::PROTOCOL;
 
 /// The table in which each content records the writes that it has committed.
 pub(crate) const CREATE_WRITES: &str =
@@ -24,12 +25,24 @@ pub(crate) enum Committed {
 
 /// A connection to one SQLite. Drop it after an error or a cancelled call, which rolls back an open
 /// transaction.
-pub struct Connection(BufReader<TcpStream>);
+pub struct Connection(BufReader<Box<dyn Stream>>);
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Connection {
+    /// Connects to one of the client addresses of an instance, with TLS if the cluster has it.
+    pub async fn open(locator: &Locator, addresses: &[String]) -> io::Result<Self> {
+        if locator.has_tls() {
+            return Ok(Self::new(locator.connect_tls(addresses, PROTOCOL).await?));
+        }
+        Ok(Self::new(locator.connect(addresses).await?))
+    }
+
     /// Uses a stream that is connected to a client address.
-    pub fn new(stream: TcpStream) -> Self {
-        Self(BufReader::new(stream))
+    pub fn new(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
+        Self(BufReader::new(Box::new(stream)))
     }
 
     /// Runs a request, which is an array of a statement and its parameters.
@@ -82,8 +95,11 @@ impl Connection {
 
     async fn ask(&mut self, request: &Value) -> io::Result<Value> {
         self.0.write_all(format!("{request}\n").as_bytes()).await?;
+        self.0.flush().await?;
+
         let mut line = String::new();
-        if self.0.read_line(&mut line).await? == 0 {
+        self.0.read_line(&mut line).await?;
+        if !line.ends_with('\n') {
             return Err(ErrorKind::ConnectionReset.into());
         }
 

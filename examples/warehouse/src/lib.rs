@@ -18,13 +18,14 @@ mod key_hash;
 mod migration;
 mod quotes;
 mod schema;
+mod tls_port;
 
 use std::io;
 use std::net::TcpListener;
 use std::process::ExitCode;
 
 use outrigger::Engine;
-use outrigger_cluster::ClusterInstance;
+use outrigger_cluster::{ClientAccess, ClusterInstance};
 
 pub use self::client::{Loaded, Table, Warehouse};
 pub use self::connection::Connection;
@@ -52,6 +53,14 @@ fn serve(instance: ClusterInstance<Engine<Database>>) -> io::Result<()> {
 
     let listener = TcpListener::bind(address)?;
     instance.announce(address)?;
-    server::serve(&listener, instance.handle(), || None);
+
+    let state = instance.handle();
+    match instance.client_access() {
+        ClientAccess::Tls => {
+            server::serve(tls_port::clients(listener, instance.clone())?, state, || None)
+        }
+        ClientAccess::SameUser => server::serve(server::clients(&listener, false), state, || None),
+        ClientAccess::Everybody => server::serve(server::clients(&listener, true), state, || None),
+    }
     Ok(())
 }

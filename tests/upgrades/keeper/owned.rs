@@ -35,6 +35,11 @@ impl ExternalStateMachine for Owned {
         fs::write(dir.join(FILE_NAME), json!(rows).to_string()).map_err(StoreError::other)
     }
 
+    fn verify(&self, dir: &Path) -> Result<(), StoreError> {
+        let bytes = fs::read(dir.join(FILE_NAME)).map_err(StoreError::other)?;
+        serde_json::from_slice::<Self::Capture>(&bytes).map(drop).map_err(StoreError::other)
+    }
+
     fn restore(&self, dir: &Path) -> Result<(), StoreError> {
         let bytes = fs::read(dir.join(FILE_NAME)).map_err(StoreError::other)?;
         *self.0.lock() = serde_json::from_slice(&bytes).map_err(StoreError::other)?;

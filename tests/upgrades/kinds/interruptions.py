@@ -48,7 +48,7 @@ def store_restoring_group(lab):
 def check_restoring_group(lab, expected):
     archive = Archive(lab)
     with archive.only_read():
-        group = restoring_group(lab, "memory", archive, "end", init=True).adopt(expected).start(9)
+        group = restoring_group(lab, "memory", archive, "end").adopt(expected).start(9, init=True)
         group.compare()
         group.compare_sessions()
         group.fill("upgraded", 5)

@@ -429,8 +429,11 @@ fn a_new_layout_awaits_the_upload_of_its_first_cut() {
 }
 
 #[test]
-fn only_the_key_value_store_has_all_its_data_in_the_layout_before_an_expansion() {
-    let plan = expanded_site(true).inventory().plan(&Target::Latest).unwrap();
+fn the_layout_before_an_expansion_is_not_the_latest_state_if_the_archive_has_later_commits() {
+    let inventory = expanded_site(true).inventory();
+    let refusal = inventory.plan(&Target::Latest).unwrap_err().to_string();
+    assert!(refusal.contains("later commits of content 1"), "{refusal}");
+    let plan = inventory.plan_nearest(&Target::Latest).unwrap();
     assert_eq!((plan.shards.len(), plan.time), (1, time(1005)));
 
     let inventory = expanded_site(false).inventory();

@@ -11,12 +11,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::internals::connect_to_any;
 use outrigger_net::internals::rpc::{RpcClient, RpcError, RpcTarget};
-use outrigger_net::{RefusalReason, Role, TcpOptions};
+use outrigger_net::internals::{PeerIdentity, connect_to_any};
+use outrigger_net::{RefusalReason, Role, TcpOptions, Tls};
 use outrigger_node::internals::{build_runtime, spawn_thread};
 use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind};
 use outrigger_wal::{InstanceId, ShardId};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -59,6 +60,7 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug)]
 pub struct Locator {
     known: watch::Receiver<Known>,
+    tls: Option<Tls>,
     timeout: Duration,
     runtime: Handle,
     /// The thread exits when this is dropped.
@@ -212,6 +214,7 @@ impl Locator {
 
         let certificates = Certificates::load(tls, ProcessKind::Gateway)?;
         let client = certificates.client();
+        let tls = certificates.tls().cloned();
         let runtime = build_runtime()?;
         let (sender, known) = watch::channel(Known::default());
         for address in addresses {
@@ -227,7 +230,13 @@ impl Locator {
             // The certificate is renewed for as long as this value exists.
             drop(certificates);
         })?;
-        Ok(Self { known, timeout: DEFAULT_TIMEOUT, runtime: handle, _running: Arc::new(running) })
+        Ok(Self {
+            known,
+            tls,
+            timeout: DEFAULT_TIMEOUT,
+            runtime: handle,
+            _running: Arc::new(running),
+        })
     }
 
     /// Returns a clone whose methods wait for at most `timeout`. The default is 10 seconds.
@@ -321,6 +330,33 @@ impl Locator {
         }
         options.apply_to(&stream);
         Ok(stream)
+    }
+
+    /// Returns whether this locator has a certificate, as it must in a cluster with TLS.
+    #[must_use]
+    pub const fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// As [`Self::connect`], followed by a TLS 1.3 handshake with the locator's certificate, for an
+    /// instance that calls [`accept_tls`](crate::ClusterInstance::accept_tls) with this `protocol`.
+    ///
+    /// # Errors
+    /// As [`Self::connect`], or the locator has no certificate, or the peer is no instance of the
+    /// cluster. If the instance rejects this client, the first read fails.
+    pub async fn connect_tls(
+        &self,
+        addresses: &[String],
+        protocol: &str,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + use<>> {
+        let tls =
+            self.tls.as_ref().ok_or_else(|| io::Error::other("the locator has no certificate"))?;
+        let handshake = tls.connect_protocol(self.connect(addresses).await?, protocol.as_bytes());
+
+        match tokio::time::timeout(self.timeout, handshake).await?.map_err(io::Error::other)? {
+            (stream, PeerIdentity::Instance { .. }) => Ok(stream),
+            (_, other) => Err(io::Error::other(format!("{other} answers, which is no instance"))),
+        }
     }
 
     /// Returns the same methods for threads outside of an async runtime.

@@ -104,8 +104,8 @@ impl ConfigFile for AgentConfig {
                 "plaintext",
                 "true or false",
                 "false",
-                "allow listening without `tls` on addresses other than loopback; everybody who can \
-                 reach the port can then read data and send commands",
+                "without `tls`, admit other local users and allow addresses other than loopback; \
+                 everybody who can reach the port can then read data and send commands",
             ),
             key(
                 "metrics_port_offset",

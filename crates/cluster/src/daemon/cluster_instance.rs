@@ -22,13 +22,14 @@ use std::time::Duration;
 
 use outrigger_net::RefusalReason;
 use outrigger_net::internals::rpc::{ClientHandle, Service, Services};
-use outrigger_node::internals::RebuildOptions;
-use outrigger_node::{Error, ErrorKind, ReplicatedState, StateHandle};
+use outrigger_node::internals::{RebuildOptions, accept_client};
+use outrigger_node::{Error, ErrorKind, ReplicatedState, StateHandle, Subject};
 use outrigger_replica::internals::catch_panic;
 use outrigger_replica::{Replica, StateStore, Status, StoreError};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::archive::restore;
 use crate::config::InstanceConfig;
@@ -36,6 +37,7 @@ use crate::daemon::signals::{self, Stop};
 use crate::daemon::{StartMode, exit_report, instance, rebuild};
 use crate::service::announcer::Announcer;
 use crate::service::application::{Application, ApplicationRequests};
+use crate::service::client_access::{ClientAccess, PortSecurity};
 
 /// How long the source of a rebuild may refuse or be unreachable.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +68,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct ClusterInstance<S: ReplicatedState> {
     replica: Replica,
     announcer: Announcer,
+    security: PortSecurity,
     handle: StateHandle<S>,
 }
 
@@ -74,6 +77,7 @@ impl<S: ReplicatedState> Clone for ClusterInstance<S> {
         Self {
             replica: self.replica.clone(),
             announcer: self.announcer.clone(),
+            security: self.security.clone(),
             handle: self.handle.clone(),
         }
     }
@@ -154,6 +158,35 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         client_addresses: impl IntoIterator<Item = impl ToString>,
     ) -> io::Result<()> {
         self.announcer.announce(client_addresses)
+    }
+
+    /// Returns whom the cluster's own ports admit. Admit the same to yours.
+    #[must_use]
+    pub const fn client_access(&self) -> ClientAccess {
+        self.security.access()
+    }
+
+    /// Performs a TLS 1.3 handshake with a client of your own protocol, whose ALPN name is
+    /// `protocol`, and returns the stream and the subject of the client's certificate. The client
+    /// calls [`Locator::connect_tls`](crate::Locator::connect_tls).
+    ///
+    /// Every certificate of the cluster is accepted, so let a [`Subject::Reader`] only read.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Config`] if the cluster has no TLS, and [`ErrorKind::Refused`] if the client
+    /// presents no valid certificate.
+    ///
+    /// # Cancel safety
+    /// Dropping the future closes the connection. It has no time limit of its own.
+    pub async fn accept_tls<Io: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: Io,
+        protocol: &str,
+    ) -> Result<(impl AsyncRead + AsyncWrite + Unpin + use<S, Io>, Subject), Error> {
+        let Some(tls) = &self.security.tls else {
+            return Err(Error::new(ErrorKind::Config, "this instance has no certificate"));
+        };
+        accept_client(tls, io, protocol).await
     }
 
     /// Returns the shard that this instance holds, which administrators call its content.
@@ -394,7 +427,7 @@ struct Requests<S: ReplicatedState> {
 }
 
 impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
-    fn set_replica(&self, replica: &Replica, announcer: Announcer) {
+    fn set_replica(&self, replica: &Replica, announcer: Announcer, security: PortSecurity) {
         let Some(serve) = self.serve.lock().take() else { return };
         let replica = replica.clone();
         let store = Arc::clone(&self.store);
@@ -404,7 +437,7 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
             serve_or_exit(move || {
                 let handle =
                     StateHandle::of_replica(replica.clone(), store).map_err(io::Error::other)?;
-                serve(ClusterInstance { announcer, replica, handle })
+                serve(ClusterInstance { announcer, security, replica, handle })
             });
         });
 

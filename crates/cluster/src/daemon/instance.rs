@@ -49,6 +49,7 @@ use crate::daemon::signals::{Signals, Stop};
 use crate::daemon::{StartMode, known_addresses, own_directory, random_u64};
 use crate::service::announcer::Announcer;
 use crate::service::application::{Application, OnListening, OpenApplication};
+use crate::service::client_access::PortSecurity;
 
 /// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
 /// an instance below 256 MiB of memory.
@@ -289,6 +290,7 @@ fn open(
 
     let archive_settings = InstanceArchive::saved(dir)?.settings;
     let mut options = locked.options(listen, tls, config.agent.tcp);
+    options.net.plaintext = config.agent.plaintext;
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
     options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
     options.store_hooks = store_hooks;
@@ -305,7 +307,8 @@ fn open(
     })?);
 
     let replica = host.replica();
-    requests.set_replica(replica, announcer(Arc::clone(&coordinator), config));
+    let security = PortSecurity { tls: tls.cloned(), plaintext: config.agent.plaintext };
+    requests.set_replica(replica, announcer(Arc::clone(&coordinator), config), security);
     heartbeat.set_replica(replica);
     crate::service::usage::measure_disk(dir);
     let rebuild_signal = RebuildSignal::subscribe(replica);

@@ -71,7 +71,7 @@ pub(crate) enum Resolution {
 /// Follows an absolute path as the kernel does, and checks every directory, link and file on the
 /// way. Checking only the result would let the owner of a link choose among the host's programs.
 pub(crate) fn resolve(path: &Path) -> io::Result<Resolution> {
-    let agent = Owner { user: geteuid().as_raw(), group: getegid().as_raw() };
+    let agent = Owner::of_process();
     let mut resolved = PathBuf::new();
     let mut remaining = path.to_owned();
     let mut links = 0;
@@ -103,10 +103,29 @@ pub(crate) fn resolve(path: &Path) -> io::Result<Resolution> {
     }
 }
 
+/// As [`resolve`], for a directory to which others must not add entries either.
+pub(crate) fn resolve_directory(path: &Path) -> io::Result<Resolution> {
+    let resolution = resolve(path)?;
+    let Resolution::Protected(dir) = &resolution else { return Ok(resolution) };
+
+    let mut entry = Entry::read(dir)?;
+    entry.mode.remove(Mode::SVTX);
+    Ok(match entry.exposure(Owner::of_process()) {
+        Some(exposure) => Resolution::Exposed(format!("{} {exposure}", dir.display())),
+        None => resolution,
+    })
+}
+
 #[derive(Clone, Copy)]
 struct Owner {
     user: u32,
     group: u32,
+}
+
+impl Owner {
+    fn of_process() -> Self {
+        Self { user: geteuid().as_raw(), group: getegid().as_raw() }
+    }
 }
 
 /// What decides who can change a file, a directory or a link.

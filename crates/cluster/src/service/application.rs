@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::config::InstanceConfig;
 use crate::service::announcer::Announcer;
+use crate::service::client_access::PortSecurity;
 use crate::service::client_port::RoutedRequests;
 use crate::service::partition_map_writer::PartitionMapWriter;
 use crate::service::routing_table::RoutingTable;
@@ -34,8 +35,8 @@ pub struct Application {
 /// Answers the requests of an instance's clients.
 pub trait ApplicationRequests: Send + Sync {
     /// Receives the instance's replica, once, before the instance serves. An application whose
-    /// clients use a port of their own reports it to `announcer`.
-    fn set_replica(&self, replica: &Replica, announcer: Announcer);
+    /// clients use a port of their own reports it to `announcer`, and secures it like the others.
+    fn set_replica(&self, replica: &Replica, announcer: Announcer, security: PortSecurity);
 
     /// Returns the handlers for the requests of its clients.
     fn services(self: Arc<Self>) -> Services;

@@ -3,6 +3,7 @@
 
 pub(crate) mod announcer;
 pub(crate) mod application;
+pub(crate) mod client_access;
 pub(crate) mod client_port;
 pub(crate) mod partition_map_writer;
 #[expect(missing_docs, reason = "internal")]

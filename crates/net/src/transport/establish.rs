@@ -1,18 +1,23 @@
-//! Setup of a TCP connection: socket options, then the TLS handshake if configured, then the
+//! Setup of a TCP connection: the check of the peer's user or else the TLS handshake, then the
 //! connection's task.
 //!
 //! With TLS, no event is delivered until both sides are authenticated. The TLS handshake counts
 //! against the same deadline as the peer's first message.
 
+use std::io;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::connection_task::{ConnectionEnd, ConnectionObserver, Side, run_observed};
 use super::outbox::Shared;
 use super::tcp::prepare;
-use super::{OnEvent, TransportConfig};
+use super::{Connection, OnEvent, TransportConfig};
 use crate::error::Error;
+use crate::frame::encode_frame;
+use crate::message::{Message, RefusalReason};
+use crate::same_user::check_same_user;
 
 /// Runs a connection on its socket until it closes. An error means that it closed before the first
 /// event.
@@ -25,6 +30,20 @@ pub(super) async fn establish_and_run<W: ConnectionObserver>(
     shared: Arc<Shared>,
     observer: &W,
 ) -> Result<ConnectionEnd, Error> {
+    // ORDER: before `prepare`, which may take the last free descriptor.
+    if side == Side::Accepted
+        && let Err(cause) = check_user(&stream, settings)
+    {
+        shared.mark_closed();
+        if cause.kind() == io::ErrorKind::PermissionDenied {
+            tokio::select! {
+                _ = timeout(settings.handshake_timeout, refuse(stream, &cause, settings)) => {}
+                () = shared.evicted.notified() => {}
+            }
+        }
+        return Err(Error::Io { doing: "checking the peer's user", cause });
+    }
+
     prepare(&stream, &settings.tcp, &shared);
     if let Some(tls) = &settings.tls {
         shared.disable_inline_sends();
@@ -51,6 +70,37 @@ pub(super) async fn establish_and_run<W: ConnectionObserver>(
     Ok(run_observed(stream, remote, side, settings, on_event, shared, observer).await)
 }
 
+/// A process listens on another address than loopback without TLS only if it has `plaintext`.
+fn check_user(stream: &TcpStream, settings: &TransportConfig) -> io::Result<()> {
+    let is_open = settings.tls.is_some() || settings.plaintext;
+    if is_open || !stream.local_addr()?.ip().to_canonical().is_loopback() {
+        return Ok(());
+    }
+
+    check_same_user(stream).inspect_err(|error| {
+        if !matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotConnected) {
+            crate::limited!(tracing::warn!(%error, "rejecting a peer whose user is unknown"));
+        }
+    })
+}
+
+/// Answers the greeting of another user with the reason, and acts on nothing in it.
+async fn refuse(
+    stream: TcpStream,
+    cause: &io::Error,
+    settings: &TransportConfig,
+) -> Result<(), Error> {
+    let Connection { mut reader, mut writer } =
+        Connection::new(stream, settings.idle_timeout, settings.stall_timeout);
+    let Some(greeting) = reader.next().await? else { return Ok(()) };
+
+    let text = format!("{cause}; connect as that user, or set `tls` or `plaintext = true`");
+    crate::limited!(tracing::warn!("rejecting a peer: {text}"));
+    let refusal = Message::Refuse { reason: RefusalReason::Denied, text };
+    writer.send(encode_frame(&greeting.envelope, &refusal)?, Vec::new()).await?;
+    writer.shutdown().await
+}
+
 /// Performs the TLS handshake, until its deadline or an eviction.
 async fn handshake_tls<W: ConnectionObserver>(
     tls: &super::tls::Tls,
@@ -75,7 +125,7 @@ async fn handshake_tls<W: ConnectionObserver>(
         }
     };
     let (stream, identity) = tokio::select! {
-        secured = tokio::time::timeout(time_left, handshake) => {
+        secured = timeout(time_left, handshake) => {
             secured.map_err(|_| timed_out("the TLS handshake", limit))??
         }
         () = shared.evicted.notified() => return Err(Error::Evicted),

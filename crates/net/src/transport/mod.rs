@@ -98,6 +98,9 @@ pub struct TransportConfig {
     pub expected_peers: ExpectedPeers,
     /// This side's certificates and the trusted ones. Default `None`: no encryption.
     pub tls: Option<tls::Tls>,
+    /// Whether a listener without TLS admits every user at a loopback address. Default `false`: only
+    /// the process's own user and root.
+    pub plaintext: bool,
 }
 
 impl TransportConfig {
@@ -117,6 +120,7 @@ impl TransportConfig {
         with_max_unidentified(max_unidentified: usize);
         with_expected_peers(expected_peers: ExpectedPeers);
         with_tls(tls: Option<tls::Tls>);
+        with_plaintext(plaintext: bool);
     }
 }
 
@@ -138,6 +142,7 @@ impl Default for TransportConfig {
             max_unidentified: 32,
             expected_peers: ExpectedPeers::default(),
             tls: None,
+            plaintext: false,
         }
     }
 }

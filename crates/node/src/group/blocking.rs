@@ -42,6 +42,11 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
         self.0.block_on(self.0.write_with(command, options))
     }
 
+    /// As [`Node::new_session`].
+    pub fn new_session(self) -> Result<u128, Error> {
+        self.0.block_on(self.0.new_session())
+    }
+
     /// As [`Node::read`].
     pub fn read<T>(self, level: ReadLevel, look: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
         self.0.handle().blocking().read(level, look)

@@ -1,12 +1,10 @@
 //! TLS for the embedder's own port, with the certificates of the group.
 
-use outrigger_net::internals::PeerIdentity;
-use outrigger_net::internals::rpc::Principal;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Node;
-use crate::identity::TlsConfig;
 use crate::identity::dev_ca::Subject;
+use crate::identity::{TlsConfig, accept_client};
 use crate::state_machine::ReplicatedState;
 use crate::{Error, ErrorKind};
 
@@ -48,30 +46,6 @@ impl<S: ReplicatedState> Node<S> {
             .with_advice("use certificates, or secure your own port by other means"));
         }
 
-        let (stream, peer) =
-            tls.accept_protocol(io, protocol.as_bytes()).await.map_err(failed_handshake)?;
-
-        let subject = match peer {
-            PeerIdentity::Host(host) | PeerIdentity::Instance { host, .. } => Subject::Host(host),
-            PeerIdentity::Member { name, principal: Principal::Operator } => {
-                Subject::Operator(name)
-            }
-            PeerIdentity::Member { name, .. } => Subject::Host(name),
-            PeerIdentity::Operator(name) => Subject::Operator(name),
-            PeerIdentity::Client(name) => Subject::Client(name),
-            PeerIdentity::Reader(name) => Subject::Reader(name),
-            other => return Err(Error::refused(format_args!("{other} is of an unknown kind"))),
-        };
-        Ok((stream, subject))
-    }
-}
-
-/// Keeps a socket's error as the inner one, so that a server can tell a client that has left from
-/// one that was rejected.
-fn failed_handshake(error: outrigger_net::Error) -> Error {
-    let refusal = Error::refused(&error);
-    match error {
-        outrigger_net::Error::Io { cause, .. } => refusal.with_inner(cause),
-        error => refusal.with_inner(error),
+        accept_client(tls, io, protocol).await
     }
 }

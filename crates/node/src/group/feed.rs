@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout};
 use super::replica::running::Running;
 use super::{Node, blocking_task};
 use crate::node_core::Timeouts;
+use crate::overload::Permit;
 use crate::parts::{Assembly, is_last_part};
 use crate::process::on_runtime;
 use crate::state_machine::{ReplicatedState, entry};
@@ -40,6 +41,8 @@ pub struct ChangeFeed<S: ReplicatedState> {
     batch: Batch<S::Command>,
     next_batch: Option<PendingBatch<S::Command>>,
     has_ended: bool,
+    /// Taken by the first `recv` that finds room.
+    permit: Option<Permit>,
 }
 
 type PendingBatch<C> = Pin<Box<dyn Future<Output = Result<Batch<C>, Error>> + Send>>;
@@ -87,7 +90,7 @@ impl<S: ReplicatedState> Node<S> {
     pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
         let next = Position { seen: from, scan: None };
         let batch = Batch { commands: VecDeque::new(), next };
-        ChangeFeed { node: self.clone(), batch, next_batch: None, has_ended: false }
+        ChangeFeed { node: self.clone(), batch, next_batch: None, has_ended: false, permit: None }
     }
 }
 
@@ -101,6 +104,7 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     /// - [`ErrorKind::NotRetained`] if this node no longer has the command
     /// - [`ErrorKind::CorruptLog`] if it cannot be read
     /// - [`ErrorKind::Refused`] for an [`Engine`](crate::Engine), which has no commands
+    /// - [`ErrorKind::Overloaded`] while the node has [too many](crate::NodeConfig::max_feeds) others
     /// - an error of [`Node::changed`]
     ///
     /// After an error, the next call retries from the same position.
@@ -115,6 +119,10 @@ impl<S: ReplicatedState> ChangeFeed<S> {
         if !S::HAS_COMMANDS {
             let message = "an engine has no change feed, because its log holds no commands";
             return Poll::Ready(Err(Error::new(ErrorKind::Refused, message)));
+        }
+
+        if self.permit.is_none() {
+            self.permit = Some(self.node.shared.local.feeds.admit().ok_or_else(too_many_feeds)?);
         }
 
         loop {
@@ -313,6 +321,11 @@ fn applied_blocks<S: ReplicatedState>(
         }
     }
     Ok(blocks)
+}
+
+fn too_many_feeds() -> Error {
+    Error::new(ErrorKind::Overloaded, "this node has too many change feeds")
+        .with_advice("drop one, subscribe on another node, or raise `max_feeds`")
 }
 
 fn not_retained(after: Lsn) -> Error {

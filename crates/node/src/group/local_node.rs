@@ -15,7 +15,8 @@ use outrigger_replica::internals::voters::RegisterValue;
 use outrigger_wal::internals::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, watch};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::config::NodeConfig;
@@ -27,6 +28,7 @@ use super::storage::directory::NodeFiles;
 use crate::error::Error;
 use crate::identity::{Certificates, ProcessKind};
 use crate::node_core::{NodeStatus, RoutingState};
+use crate::overload::Limit;
 
 pub(crate) struct LocalNode {
     pub(crate) config: NodeConfig,
@@ -43,8 +45,9 @@ pub(crate) struct LocalNode {
     pub(crate) routing_state: RwLock<RoutingState>,
     /// Whether the core has cancelled the latest fetch of the primary's state.
     pub(crate) is_fetch_cancelled: watch::Sender<bool>,
-    /// Enforces `max_pending_writes`: each pending write holds a permit.
-    pub(crate) write_permits: Semaphore,
+    pub(crate) writes: Arc<Limit>,
+    pub(crate) reads: Arc<Limit>,
+    pub(crate) feeds: Arc<Limit>,
     /// When another process last sent a request.
     pub(crate) asked_at: Mutex<Instant>,
     pub(crate) certificates: Certificates,
@@ -60,6 +63,7 @@ impl LocalNode {
         files: NodeFiles,
         port: Port,
         inbox: Inbox,
+        tasks: &Handle,
     ) -> Result<Self, Error> {
         let NodeFiles { lock, instance, replica_group, vote, .. } = files;
         let lock = Arc::new(lock);
@@ -68,7 +72,9 @@ impl LocalNode {
 
         Ok(Self {
             certificates: Certificates::from_config(config.tls.as_ref(), kind)?,
-            write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
+            writes: Limit::new(config.max_pending_writes, config.max_pending_bytes, tasks.clone()),
+            reads: Limit::of_count(config.max_pending_reads, tasks.clone()),
+            feeds: Limit::of_count(config.max_feeds, tasks.clone()),
             build: BuildId::new(config.build.as_deref())?,
             import: config.import.as_deref().map(crate::process::absolute).transpose()?,
             config,
@@ -115,9 +121,12 @@ impl LocalNode {
         self.routing_state.read().newest_value.clone()
     }
 
-    /// Returns the addresses of all nodes of the group, as far as this node knows them.
+    /// Returns the addresses of all nodes of the group, as far as this node knows them. A node that
+    /// was replaced is listed only so that it can return, and is left out until then.
     pub(crate) fn members(&self) -> Vec<String> {
-        self.routing_state.read().newest_value.iter().flat_map(RegisterValue::members).collect()
+        let Some(mut value) = self.newest_value() else { return Vec::new() };
+        value.config.replicas.retain(|replica| !replica.excluded);
+        Vec::from_iter(value.members())
     }
 
     /// Returns a share of the directory's lock, unless that has been released.

@@ -64,7 +64,7 @@ use crate::handle::{
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::{TaskThread, blocking_task, on_runtime};
 use crate::state_machine::ReplicatedState;
-use crate::state_machine::write::{Attempt, Write, encode_command};
+use crate::state_machine::write::{Attempt, Origin, Write, admit_command};
 
 pub use self::admin::members::{MemberKind, MemberStatus};
 #[cfg(feature = "clap")]
@@ -213,6 +213,7 @@ impl<S: ReplicatedState> Node<S> {
 
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
+        config.check_init(files.vote.as_ref().map(|vote| vote.acceptor()))?;
         storage::encoding::settle(&config.data_dir, &files, S::CODEC.encoding)?;
         storage::migration::move_from_port_zero(&mut config, &files);
 
@@ -224,7 +225,7 @@ impl<S: ReplicatedState> Node<S> {
         let runtime = control.handle().clone();
         let _within = runtime.enter();
         let port = port::bind(&mut config)?;
-        let local = Arc::new(LocalNode::new(config, files, port, inbox)?);
+        let local = Arc::new(LocalNode::new(config, files, port, inbox, &runtime)?);
 
         let shared = Arc::new(Shared {
             options,
@@ -291,7 +292,8 @@ impl<S: ReplicatedState> Node<S> {
     /// writes share a block of the log, and a write on its own takes a block of 4 KiB.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the command may or may not take effect.
+    /// If the future is dropped, the command may or may not take effect. It counts against
+    /// [`NodeConfig::max_pending_writes`] until it is applied or lost.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
         Ok(self.write_with(command, WriteOptions::new()).await?.reply)
     }
@@ -307,6 +309,12 @@ impl<S: ReplicatedState> Node<S> {
         options: WriteOptions,
     ) -> Result<Written<S::Reply>, WriteError> {
         on_runtime(self.shared.runtime(), pin!(self.shared.write(command, options, None))).await
+    }
+
+    /// Begins a client session, whose writes take effect at most once. Short for
+    /// [`StateHandle::new_session`].
+    pub async fn new_session(&self) -> Result<u128, Error> {
+        self.handle.new_session().await
     }
 
     /// Returns the address by which the group knows this node: [`NodeConfig::address`], with the
@@ -450,17 +458,16 @@ impl<S: ReplicatedState> Shared<S> {
             return Err(WriteError::NotWritten { reason });
         }
 
-        let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
-        let command = encode_command::<S>(&command, self.local.config.max_command_bytes)?;
-        let deadline = Instant::now() + self.local.config.write_timeout;
-        let command = &command;
+        let LocalNode { config, writes, .. } = &*self.local;
+        let (command, permit) = admit_command::<S>(command, config.max_command_bytes, writes)?;
+        let own = Write { command: &command, name, origin: Origin::Own, permit: &permit };
+        let deadline = Instant::now() + config.write_timeout;
 
-        write_with_retries(name, deadline, || async move {
+        write_with_retries(name, deadline, writes, || async move {
             if let Some(running) = self.running()
                 && let Some(epoch) = running.serving_epoch()
                 && only_in.is_none_or(|only| only == epoch)
             {
-                let own = Write { command, name, forwarded: None };
                 return Ok(running.write(epoch, own, required_version, deadline, execution).await);
             }
             if only_in.is_some() {
@@ -472,7 +479,7 @@ impl<S: ReplicatedState> Shared<S> {
 
             // Boxed, because this large future would otherwise be part of every write.
             Box::pin(async move {
-                let attempt = self.forward_write(name, required_version, command, deadline).await;
+                let attempt = self.forward_write(own, required_version, deadline).await;
                 if waits_for_local_apply && let Attempt::Replied(_, token) = attempt {
                     self.wait_for_local_apply(token, deadline).await?;
                 }

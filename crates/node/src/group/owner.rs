@@ -7,13 +7,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, ReadToken, Replica};
-use outrigger_wal::Epoch;
+use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use super::rpc::protocol::{NodeRequest, NodeResponse};
 use super::{NodeRole, Shared, WriteError, WriteOptions, Written};
 use crate::handle::{BoxFuture, OpenState, Owner, PATIENT_INTERVAL};
+use crate::overload::Limit;
 use crate::state_machine::ReplicatedState;
 use crate::{Error, ErrorKind};
 
@@ -28,13 +29,29 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         self.local.status.borrow().waiting.as_ref().map(ToString::to_string)
     }
 
-    fn check_can_read(&self, _: ReadLevel) -> Result<(), Error> {
+    fn check_can_read(&self, level: ReadLevel) -> Result<(), Error> {
         self.check_open()?;
-        if self.local.status.borrow().role == NodeRole::Witness {
+        let status = self.local.status.borrow();
+        let role = status.role;
+        let state_mismatch = status.state_mismatch;
+        drop(status);
+
+        if role == NodeRole::Witness {
             return Err(Error::new(ErrorKind::NotPrimary, "this node votes, but holds no data"));
         }
         if self.local.routing_state.read().is_removed {
             return Err(Error::new(ErrorKind::Closed, "this node was removed from its group"));
+        }
+
+        // While the replica is closed for a rebuild, the read waits for the new state instead.
+        if level == ReadLevel::Linearizable
+            && let Some(state_mismatch) = state_mismatch
+            && self.local.routing_state.read().is_open
+        {
+            let message = format!("this node answers no linearizable read: {state_mismatch}");
+            return Err(
+                Error::new(ErrorKind::CorruptState, message).with_advice("ask another node")
+            );
         }
         Ok(())
     }
@@ -85,6 +102,30 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         Box::pin(self.write(command, options, Some(epoch)))
     }
 
+    fn committed(&self, deadline: Instant) -> BoxFuture<'_, Result<Lsn, Error>> {
+        Box::pin(async move {
+            loop {
+                self.check_open()?;
+                let asked = match <dyn Owner<S>>::applied(self, deadline).await {
+                    // A witness has no log.
+                    Err(error) if error.kind() == ErrorKind::NotPrimary => {
+                        self.ask_read_index(deadline).await
+                    }
+                    applied => return applied,
+                };
+
+                match asked {
+                    Err(_) if Instant::now() < deadline => sleep(PATIENT_INTERVAL).await,
+                    asked => return asked.map(|token| token.end),
+                }
+            }
+        })
+    }
+
+    fn reads(&self) -> &Arc<Limit> {
+        &self.local.reads
+    }
+
     fn timeout(&self) -> Duration {
         self.local.config.write_timeout
     }
@@ -112,9 +153,10 @@ impl<S: ReplicatedState> Shared<S> {
 
     async fn ask_read_index(&self, deadline: Instant) -> Result<ReadToken, Error> {
         let request = NodeRequest::ReadIndex;
-        let reason = match self.forwarder.forward(&self.local, &request, deadline).await {
+        let reason = match self.forwarder.forward(&self.local, &request, deadline, None).await {
             NodeResponse::ReadIndex(token) => return Ok(token.into()),
             NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason) => reason,
+            NodeResponse::Overloaded => "too many reads are waiting on it".to_owned(),
             _ => "the primary sent an unexpected answer".to_owned(),
         };
 

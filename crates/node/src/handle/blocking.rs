@@ -45,6 +45,11 @@ impl<S: ReplicatedState> Blocking<&StateHandle<S>> {
         Ok(found)
     }
 
+    /// As [`StateHandle::new_session`].
+    pub fn new_session(self) -> Result<u128, Error> {
+        self.0.block_on(self.0.new_session())
+    }
+
     /// As [`StateHandle::changed`].
     pub fn changed(self, seen: Lsn) -> Result<Lsn, Error> {
         self.0.block_on(self.0.changed(seen))

@@ -7,19 +7,22 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use outrigger_replica::{ReadLevel, Replica, Role, Status, SyncLevel};
-use outrigger_wal::Epoch;
+use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
 use super::{BoxFuture, OpenState, Owner, StateHandle, WriteOptions, Written, write_with_retries};
+use crate::overload::{Limit, MAX_PENDING_BYTES, MAX_PENDING_READS, MAX_PENDING_WRITES};
 use crate::process::TaskThread;
-use crate::state_machine::write::{MAX_MESSAGE_BYTES, Wait, Write, encode_command, write};
+use crate::state_machine::write::{MAX_MESSAGE_BYTES, Origin, Wait, Write, admit_command, write};
 use crate::{Error, ErrorKind, ReplicatedState, WriteError};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 struct FixedReplica<S: ReplicatedState> {
     state: Arc<OpenState<S>>,
+    writes: Arc<Limit>,
+    reads: Arc<Limit>,
     timers: TaskThread,
 }
 
@@ -28,7 +31,11 @@ impl<S: ReplicatedState> StateHandle<S> {
     #[doc(hidden)]
     pub fn of_replica(replica: Replica, store: Arc<S::Store>) -> Result<Self, Error> {
         let state = OpenState::new(replica, store);
-        let owner = FixedReplica { state, timers: TaskThread::start("timers")? };
+        let timers = TaskThread::start("timers")?;
+        let writes = Limit::new(MAX_PENDING_WRITES, MAX_PENDING_BYTES, timers.handle().clone());
+        let reads = Limit::of_count(MAX_PENDING_READS, timers.handle().clone());
+
+        let owner = FixedReplica { state, writes, reads, timers };
         owner.timers.spawn(Box::pin(note_catch_up(Arc::clone(&owner.state))));
         Ok(Self::new(Arc::new(owner), Arc::new(())))
     }
@@ -94,8 +101,8 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
             }
 
             let OpenState { replica, store, appender, .. } = &*self.state;
-            let command = encode_command::<S>(&command, MAX_MESSAGE_BYTES)?;
-            let own = Write { command: &command, name, forwarded: None };
+            let (command, permit) = admit_command::<S>(command, MAX_MESSAGE_BYTES, &self.writes)?;
+            let own = Write { command: &command, name, origin: Origin::Own, permit: &permit };
             let deadline = Instant::now() + TIMEOUT;
 
             let attempt = || async move {
@@ -105,8 +112,16 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
                 let wait = Wait { level: SyncLevel::Durable, deadline, execution };
                 Ok(write::<S>(appender, store, epoch, SystemTime::now(), own, wait).await)
             };
-            write_with_retries(name, deadline, attempt).await
+            write_with_retries(name, deadline, &self.writes, attempt).await
         })
+    }
+
+    fn committed(&self, deadline: Instant) -> BoxFuture<'_, Result<Lsn, Error>> {
+        Box::pin(<dyn Owner<S>>::applied(self, deadline))
+    }
+
+    fn reads(&self) -> &Arc<Limit> {
+        &self.reads
     }
 
     fn timeout(&self) -> Duration {

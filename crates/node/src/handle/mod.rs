@@ -6,6 +6,7 @@
 //! neither, and keeps one replica for the life of its process.
 
 mod blocking;
+mod client_sessions;
 mod fixed_replica;
 mod primary_guard;
 mod reads;
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, Replica};
-use outrigger_wal::Epoch;
+use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -28,11 +29,10 @@ pub use self::blocking::Blocking;
 pub use self::primary_guard::PrimaryGuard;
 pub(crate) use self::retries::write_with_retries;
 pub use self::write_options::{WriteOptions, Written};
+use crate::overload::Limit;
 use crate::state_machine::appender::CommandAppender;
 use crate::{Error, ErrorKind, ReplicatedState, WriteError};
 
-/// Pause before a write or a read is tried again.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause between two attempts of a wait that has no time limit.
 pub(crate) const PATIENT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -138,6 +138,11 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
         command: S::Command,
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<Written<S::Reply>, WriteError>>;
+
+    /// Returns an LSN that is committed, and not long ago.
+    fn committed(&self, deadline: Instant) -> BoxFuture<'_, Result<Lsn, Error>>;
+
+    fn reads(&self) -> &Arc<Limit>;
 
     fn timeout(&self) -> Duration;
 

@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 
 use outrigger_replica::{ReadLevel, Replica};
 use outrigger_wal::Lsn;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Owner, PATIENT_INTERVAL, RETRY_INTERVAL, StateHandle};
+use super::{Owner, PATIENT_INTERVAL, StateHandle};
 use crate::process::{blocking_task, on_runtime};
 use crate::state_machine::{ReplicatedState, Seen};
 use crate::{Error, ErrorKind};
@@ -34,6 +34,10 @@ impl<S: ReplicatedState> StateHandle<S> {
     /// - [`ErrorKind::Refused`] if the write of a token was lost, or is too old to check
     /// - [`ErrorKind::NotPrimary`] on a witness, for a linearizable read on a mirror of a cluster, or
     ///   if the epoch ends before such changes commit
+    /// - [`ErrorKind::CorruptState`] for a linearizable read on a node with a
+    ///   [state mismatch](crate::StateMismatch)
+    /// - [`ErrorKind::Overloaded`] if the read would have to wait, and
+    ///   [too many](crate::NodeConfig::max_pending_reads) do already
     /// - [`ErrorKind::Closed`] once the replica has failed or is shut down
     ///
     /// # Cancel safety
@@ -62,7 +66,14 @@ impl<S: ReplicatedState> StateHandle<S> {
         look: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let readable = self.readable(level).await?;
-        let (found, seen) = blocking_task(move || readable.look(look)).await?;
+
+        // The read may wait for a thread, and does so even if its caller has gone.
+        let permit = self.owner.reads().admit().ok_or_else(too_many_reads)?;
+        let looking = blocking_task(move || {
+            let _permit = permit;
+            readable.look(look)
+        });
+        let (found, seen) = looking.await?;
         self.owner.settle(seen).await?;
         Ok(found)
     }
@@ -99,10 +110,30 @@ impl<S: ReplicatedState> StateHandle<S> {
     /// Only the wait uses the owner's runtime. The reader's closure stays within the caller's.
     pub(super) async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
         let owner = &self.owner;
-        let readable =
+        let reads = owner.reads();
+
+        // A linearizable read always waits, and would send a request before it is refused below.
+        if level == ReadLevel::Linearizable && reads.is_full() {
+            return Err(too_many_reads());
+        }
+
+        let mut readable =
             pin!(async { owner.readable(level, Instant::now() + owner.timeout()).await });
-        on_runtime(owner.runtime(), readable).await
+        let mut permit = None;
+        let counted = std::future::poll_fn(|context| {
+            let polled = readable.as_mut().poll(context);
+            if polled.is_pending() && permit.is_none() {
+                permit = Some(reads.admit().ok_or_else(too_many_reads)?);
+            }
+            polled
+        });
+        on_runtime(owner.runtime(), counted).await
     }
+}
+
+fn too_many_reads() -> Error {
+    Error::new(ErrorKind::Overloaded, "too many reads are waiting already")
+        .with_advice("repeat the read after a pause, or on another node")
 }
 
 /// A state that is recent enough for a read.
@@ -149,7 +180,10 @@ impl<S: ReplicatedState> dyn Owner<S> {
                 match self.try_readable(level, deadline).await {
                     Ok(readable) => return Ok(readable),
                     Err(error) if error.kind() == ErrorKind::Refused => return Err(error),
-                    Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                    Err(_) if Instant::now() < deadline => {
+                        sleep_until(deadline.min(Instant::now() + self.reads().retry_interval()))
+                            .await;
+                    }
                     Err(error) if self.open_state().is_some_and(|it| it.has_caught_up()) => {
                         return Err(error.with_kind(ErrorKind::Timeout));
                     }
@@ -163,6 +197,11 @@ impl<S: ReplicatedState> dyn Owner<S> {
             }
         };
         self.while_readable(level, attempts).await?
+    }
+
+    /// Returns how far the replica has applied the log, once it has caught up.
+    pub(crate) async fn applied(&self, deadline: Instant) -> Result<Lsn, Error> {
+        Ok(self.readable(ReadLevel::Local, deadline).await?.replica.status().applied)
     }
 
     pub(crate) async fn try_readable(

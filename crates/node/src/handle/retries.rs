@@ -3,9 +3,10 @@
 //! A write that may already have taken effect is retried only if it belongs to a client session,
 //! because it could otherwise be applied twice.
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
-use super::{RETRY_INTERVAL, Written};
+use super::Written;
+use crate::overload::Limit;
 use crate::state_machine::WriteName;
 use crate::state_machine::write::{Attempt, WriteError};
 
@@ -13,6 +14,7 @@ use crate::state_machine::write::{Attempt, WriteError};
 pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, WriteError>>>(
     name: Option<WriteName>,
     deadline: Instant,
+    writes: &Limit,
     attempt: impl Fn() -> F,
 ) -> Result<Written<R>, WriteError> {
     let mut may_be_written = false;
@@ -64,6 +66,6 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, 
                 WriteError::NotWritten { reason }
             });
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep_until(deadline.min(Instant::now() + writes.retry_interval())).await;
     }
 }

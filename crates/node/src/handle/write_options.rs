@@ -8,11 +8,11 @@ use crate::state_machine::write::Execution;
 /// The options of [`Node::write_with`](crate::Node::write_with). They can be combined.
 ///
 /// ```
-/// # use outrigger_node::{Node, StateMachine, WriteError, WriteOptions, Written};
-/// # async fn run<S: StateMachine>(node: Node<S>, command: S::Command) -> Result<(), WriteError> {
-/// # let session = 0x5eed;
-/// # let sequence = 1;
-/// let options = WriteOptions::new().once(session, sequence);
+/// # use outrigger_node::{Node, StateMachine, WriteOptions, Written};
+/// # async fn run<S: StateMachine>(node: Node<S>, command: S::Command)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let session = node.new_session().await?;
+/// let options = WriteOptions::new().once(session, 1);
 /// let Written { reply, token, .. } = node.write_with(command, options).await?;
 /// # Ok(()) }
 /// ```
@@ -41,11 +41,14 @@ impl WriteOptions {
     /// repeated, and on whichever node. A repeated write gets the reply of the first one, and a
     /// later token.
     ///
-    /// `session` must be unique; each of its commands needs another `sequence`, in ascending
+    /// Get `session` from [`Node::new_session`](crate::Node::new_session). Each of its commands needs another `sequence`, in ascending
     /// order. The group remembers the latest 256 replies of the latest 4,096 client sessions, so
     /// use one for each client, not for each command. A write that is older than those 256 fails
     /// with [`ReplyLost`](crate::WriteError::ReplyLost). Writes of a session that has ended fail with
-    /// [`SessionEnded`](crate::WriteError::SessionEnded), unless 262,144 others have ended since.
+    /// [`SessionEnded`](crate::WriteError::SessionEnded).
+    ///
+    /// Any other unique number works as a session too, but the group takes it for a new one once
+    /// 262,144 sessions have ended after it.
     pub const fn once(self, session: u128, sequence: u64) -> Self {
         Self { name: Some(WriteName { session, sequence }), ..self }
     }

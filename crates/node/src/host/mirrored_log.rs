@@ -56,8 +56,8 @@ pub struct MirroredLogOptions {
     /// A shared secret or certificates, as for a node of a group. If it is set, the
     /// replicas use TLS 1.3 and authenticate each other. Needs the feature `tls`. Default: none.
     pub tls: Option<TlsConfig>,
-    /// Whether the replica may listen on a non-loopback address without TLS. Any host that can
-    /// reach the port can then read and change its data. Default `false`.
+    /// Whether everybody who can reach the port may read and change the replica's data. Default
+    /// `false`: without TLS, it listens only on loopback, and admits only its own user and root.
     pub plaintext: bool,
 }
 
@@ -227,8 +227,10 @@ impl<S: StateStore + 'static> MirroredLog<S> {
 
             let store_dir = locked.store_dir();
             let store = open_store(&store_dir).map_err(|error| Error::at(&store_dir, error))?;
+            let mut replica = locked.options(&[options.listen], certificates.tls(), options.tcp);
+            replica.net.plaintext = options.plaintext;
             let parts = ReplicaParts {
-                options: locked.options(&[options.listen], certificates.tls(), options.tcp),
+                options: replica,
                 store: Arc::clone(&store) as _,
                 config_store: Arc::new(connect(instance)),
                 services: Services::default(),

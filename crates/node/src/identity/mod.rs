@@ -24,6 +24,8 @@
 mod arguments;
 #[cfg_attr(not(feature = "tls"), path = "plaintext.rs")]
 mod certificates;
+#[cfg(feature = "tls")]
+mod client_tls;
 mod config;
 #[cfg(feature = "tls")]
 mod derived_authority;
@@ -53,6 +55,8 @@ pub use self::arguments::TlsArguments;
 pub use self::certificates::Certificates;
 #[cfg(feature = "tls")]
 pub use self::certificates::{ReloadFailure, credentials};
+#[cfg(feature = "tls")]
+pub use self::client_tls::accept_client;
 pub use self::config::{CertificateFiles, TlsConfig};
 #[cfg(feature = "tls")]
 pub use self::expiry::{EXPIRY_WARNING, Expiry};
@@ -93,7 +97,7 @@ pub(crate) fn check_tls(
 }
 
 /// Checks whether a process may listen without a certificate: on loopback addresses, or if an
-/// administrator has allowed plaintext. In both cases it logs a warning.
+/// administrator has allowed plaintext. The latter gets a warning.
 ///
 /// # Errors
 /// It would accept plaintext connections from other hosts.
@@ -115,15 +119,14 @@ pub fn check_exposure(
                  a directory with one, or set `plaintext = true`"
             ),
         )),
-        None => {
-            tracing::warn!(
+        None if !plaintext => {
+            tracing::info!(
                 listen = %listen.join(", "),
-                "connections are plaintext: without TLS, every user of this machine is an \
-                 administrator; set `tls` to a certificate directory"
+                "connections are plaintext, and only this user and root are admitted"
             );
             Ok(())
         }
-        Some(_) => {
+        _ => {
             tracing::warn!(
                 listen = %listen.join(", "),
                 "connections are PLAINTEXT: without TLS, every user of this machine and everybody \

@@ -12,6 +12,7 @@ use outrigger_replica::internals::voters::MemberKind;
 
 use super::conditions::{JoinRefusal, Waiting, WaitingFor};
 use super::event::{MemberChange, Request, Response};
+use super::replacement::is_replacing;
 use super::seeds::NOT_ACCEPTED;
 use super::self_join::{JoinDenial, MAX_JOINED_NODES};
 use super::tasks::{Answers, PollPause, Task};
@@ -49,6 +50,11 @@ impl JoinDenial {
                 "this node votes as soon as another one joins, so that the number of voters stays \
                  odd"
                 .to_owned(),
+            ),
+            Self::VoterSilent => (
+                WaitingFor::Admission,
+                "a voter does not answer, and this node takes its place unless it returns"
+                    .to_owned(),
             ),
         };
         Waiting { on, reason }
@@ -165,8 +171,10 @@ impl NodeCore {
         let Phase::Member = &self.phase else { return false };
         let Some(value) = &self.recorded else { return false };
 
+        let me = self.options.instance;
         self.options.join.is_some_and(|join| join.kind == MemberKind::Replica)
-            && value.config.kind(self.options.instance) == Some(ReplicaKind::ReadReplica)
+            && (value.config.kind(me) == Some(ReplicaKind::ReadReplica)
+                || is_replacing(&value.config, me))
     }
 
     fn is_voter(&self) -> bool {

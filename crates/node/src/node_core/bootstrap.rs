@@ -108,9 +108,13 @@ pub(super) fn incompatibility(
     }
 
     // A replica with another encoding could apply no command, and none of its own would be applied.
-    let mut encodings = members.map(|node| node.terms.encoding);
-    let mismatch = encodings.try_for_each(|found| me.terms.encoding.check(found)).err()?;
-    Some(mismatch.to_string())
+    let mut encodings = members.clone().map(|node| node.terms.encoding);
+    if let Err(mismatch) = encodings.try_for_each(|found| me.terms.encoding.check(found)) {
+        return Some(mismatch.to_string());
+    }
+
+    // This node may replay the log instead of fetching a snapshot, whose layouts its store checks.
+    members.filter_map(|node| me.check_layout(node).err()).map(|error| error.to_string()).next()
 }
 
 /// Returns the groups whose primary expects a node at this address, each with its newest value.
@@ -169,7 +173,7 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
             "{address} differs from this node in `peers`, `replicas`, `min_in_sync`, \
              `segment_bytes`, `import` or `restore`; give all nodes of a new group the same values"
         ),
-        None => return None,
+        None => format!("{address} runs another release: {}", me.check_layout(other).err()?),
     })
 }
 

@@ -61,7 +61,7 @@ impl NodeCore {
 /// Returns the lowest version of all replicas. The rollback of the node `me` counts before it is
 /// recorded, and its upgrade only afterwards, so that a failover does not take an upgrade back.
 fn lowest(config: &ShardConfig, me: InstanceId, own_version: u32) -> Option<u32> {
-    let versions = config.replicas.iter().map(|replica| {
+    let versions = config.replicas.iter().filter(|replica| !replica.excluded).map(|replica| {
         if replica.instance == me {
             replica.command_version.min(own_version)
         } else {

@@ -84,18 +84,18 @@ pub enum Staleness {
 }
 
 /// How the state of a node differed from that of others at their latest comparison, which follows
-/// a snapshot of the primary.
+/// a snapshot of the primary. Such a node is not ready, and answers no linearizable read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum StateMismatch {
     /// It differs from the primary's, and no majority of the replicas agrees on one state. The node
-    /// keeps serving, because either may be wrong.
+    /// keeps its state and its place, because either may be wrong.
     FromPrimary {
         /// Where the states were compared.
         at: Lsn,
     },
     /// It differs from the state of a majority. The node fetches theirs, and neither answers reads
-    /// nor becomes primary meanwhile. It only reports this if the others could elect no primary,
+    /// nor becomes primary meanwhile. It keeps its state if the others could elect no primary,
     /// or if it has just fetched their state and differs again.
     FromMajority {
         /// Where the states were compared.

@@ -4,6 +4,7 @@
 //! member changes and forced recovery all decide from surveys.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, Role};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::NodeCore;
 use super::conditions::StateMismatch;
 use super::requests::Pending;
-use crate::state_machine::CommandEncoding;
+use crate::state_machine::{CommandEncoding, CommandLayout, LayoutMismatch};
 
 /// The only shard of a group.
 pub(crate) const SHARD: ShardId = ShardId(0);
@@ -76,6 +77,8 @@ pub struct Description {
     /// The count of removals in the latest value that it has recorded; `None` unless it holds its
     /// epoch at the voters.
     pub(super) removals: Option<u64>,
+    /// The order of the fields and variants in its program's commands and replies.
+    pub(super) layout: Option<Arc<CommandLayout>>,
 }
 
 /// The hash of a replica's state at the latest comparison.
@@ -123,6 +126,11 @@ impl BootstrapTerms {
 }
 
 impl Description {
+    /// Checks that the programs of two nodes give the same meaning to each other's commands.
+    pub(super) fn check_layout(&self, other: &Self) -> Result<(), LayoutMismatch> {
+        self.layout.as_ref().zip(other.layout.as_ref()).map_or(Ok(()), |(own, its)| own.check(its))
+    }
+
     pub(super) fn has_started(&self) -> bool {
         self.vote.as_ref().is_some_and(|vote| vote.has_started)
     }
@@ -226,6 +234,7 @@ impl NodeCore {
             join: options.join.map(|join| join.kind),
             may_vote: self.may_vote(),
             removals: recorded_voters.map(|voters| voters.removals().count()),
+            layout: options.layout.clone(),
         }
     }
 

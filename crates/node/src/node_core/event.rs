@@ -50,6 +50,8 @@ pub enum Input {
         question: QuestionId,
         response: Option<Response>,
     },
+    /// A member has described itself before the replica was opened for the first time.
+    HeardOf(Box<Description>),
     /// A peer that this node has dialled was reached, or the two do not agree on TLS.
     Handshake {
         address: String,

@@ -243,7 +243,7 @@ pub(super) fn is_recorded(
     let has_its_vote = match value.voters.addresses(voter) {
         Some(addresses) => addresses.contains(address),
         // The primary records the vote of a learner when it has caught up.
-        None => replica.is_some_and(|replica| replica.kind.is_learner()),
+        None => replica.is_some_and(|replica| replica.kind.is_learner() && !replica.excluded),
     };
 
     // The node's replica, if it has one, must be at this address, and no other replica may be.

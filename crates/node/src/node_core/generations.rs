@@ -9,8 +9,6 @@
 //! superseded it. Entering a generation replaces the vote in one step. A saved generation state is
 //! ignored once the vote is of another generation, so the two files need not change together.
 
-use std::time::Duration;
-
 use outrigger_replica::internals::generation::{
     Fence, FenceError, GenerationOutcome, GenerationState, ReplicaReport, Unavailable,
 };
@@ -19,16 +17,13 @@ use outrigger_wal::ClusterId;
 
 use super::bootstrap::first_voter;
 use super::conditions::{Waiting, WaitingFor};
-use super::description::{Description, anybody_at};
-use super::event::{Action, FileJob, Request};
+use super::description::Description;
+use super::event::{Action, FileJob};
 use super::failure::Failure;
 use super::moves::Moves;
 use super::tasks::{Answers, Task};
 use super::{Attempt, NodeCore, Phase};
 use crate::error::{Error, ErrorKind};
-
-/// The pause between two looks at a voter that does not answer.
-const ABSENTEE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How far a node that has left its generation has come.
 #[derive(Debug)]
@@ -125,21 +120,6 @@ impl NodeCore {
         } else if node.invited.contains(&self.options.address) && generation_state.readmit(started)
         {
             self.enter_generation(started, self.options.random_values.voter, value);
-        }
-    }
-
-    /// Looks at a voter that does not answer. It may have left for a new generation, which the
-    /// nodes that were named as lost learn in no other way if they still run. Or it may have lost
-    /// its disk, and have no seed that leads it back.
-    pub(super) fn probe_silent_voter(&mut self, voter: VoterId) {
-        let Some(open) = &mut self.open_replica else { return };
-        let due = open.silent_voter_probes.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
-        if *due <= self.now && !self.tasks.is_waiting(Task::SilentVoter) {
-            *due = self.now.plus(ABSENTEE_PAUSE);
-            let addresses = open.quorum.addresses(voter);
-            let nodes: Vec<_> = addresses.iter().map(|address| anybody_at(address)).collect();
-            let request = Request::Introduce { address: self.options.address.clone() };
-            self.ask(Task::SilentVoter, nodes, &request, self.timeouts.describe);
         }
     }
 

@@ -14,6 +14,7 @@ use outrigger_wal::{ClusterId, InstanceId};
 use super::bootstrap::tests::{empty, first, member, survey};
 use super::bootstrap::{EntryStep, first_value};
 use super::description::{Description, Survey};
+use super::replacement::Silence;
 use super::seeds::{foreign_directory, seed_step};
 use super::self_join::{Admission, JoinDenial, Joiner, MAX_JOINED_NODES};
 use super::tests::Member;
@@ -62,24 +63,45 @@ fn decide(
     node: &Description,
     rules: Rules,
 ) -> Result<MemberStep, JoinDenial> {
-    Admission { value, setting: None, rules }.next_step(&as_joiner(node), &[])
+    Admission { value, setting: None, silences: &[], rules }.next_step(&as_joiner(node), &[])
+}
+
+fn join_all(value: RegisterValue, nodes: &[Description]) -> RegisterValue {
+    join_beside(value, nodes, None, &[])
 }
 
 /// Lets these nodes ask in turn until nothing changes any more.
-fn join_all(mut value: RegisterValue, nodes: &[Description]) -> RegisterValue {
+fn join_beside(
+    mut value: RegisterValue,
+    nodes: &[Description],
+    setting: Option<MinInSync>,
+    silences: &[(VoterId, Silence)],
+) -> RegisterValue {
     let joiners: Vec<_> = nodes.iter().map(as_joiner).collect();
-    for joiner in joiners.iter().cycle().take(4 * nodes.len()) {
-        let admission = Admission { value: &value, setting: None, rules: Rules::all() };
+    for joiner in joiners.iter().cycle().take(6 * nodes.len()) {
+        let admission = Admission { value: &value, setting, silences, rules: Rules::all() };
         match admission.next_step(joiner, &joiners) {
             Ok(MemberStep::Replicas(config)) => value.config = config,
             Ok(MemberStep::Voters(change)) => {
                 let joint = value.voters.change(change).unwrap();
                 value.voters = joint.iter().map(|(voter, at)| (voter, at.to_vec())).collect();
             }
+            // The primary changes the recorded set when the replica has caught up.
+            Ok(MemberStep::Wait(_)) => {
+                let displaced = value.config.displaced_by(joiner.node.instance);
+                for replica in &mut value.config.replicas {
+                    replica.is_member |= replica.instance == joiner.node.instance;
+                    replica.is_member &= Some(replica.instance) != displaced;
+                }
+            }
             _ => {}
         }
     }
     value
+}
+
+fn vote_at(value: &RegisterValue, address: &str) -> VoterId {
+    value.voters.iter().find(|(_, at)| *at == [address]).unwrap().0
 }
 
 fn refusal(step: &EntryStep) -> Option<JoinRefusal> {
@@ -378,7 +400,7 @@ fn a_rejoin_displaces_no_member_for_a_node_that_is_elsewhere_or_was_removed() {
 #[test]
 fn joins_leave_an_odd_number_of_voters_who_have_all_caught_up() {
     let replicas = ["b", "c", "d", "e"].map(|address| applying(address, MemberKind::Replica));
-    for (joiners, voters) in [(1, 1), (2, 3), (3, 3), (4, 5)] {
+    for (joiners, voters) in [(1, 2), (2, 3), (3, 3), (4, 5)] {
         assert_eq!(join_all(alone(), &replicas[..joiners]).voters.len(), voters);
     }
 
@@ -387,21 +409,55 @@ fn joins_leave_an_odd_number_of_voters_who_have_all_caught_up() {
 
     let behind = Description { may_vote: false, ..replicas[1].clone() };
     let value = join_all(alone(), &[replicas[0].clone(), behind]);
-    assert_eq!(value.voters.len(), 1);
+    assert_eq!(value.voters.len(), 2);
     assert_eq!(value.config.kind(InstanceId(replicas[1].instance)), Some(ReplicaKind::ReadReplica));
 }
 
 #[test]
-fn a_second_replica_needs_no_partner_if_two_copies_are_configured() {
-    let value = alone();
-    let admission = Admission { value: &value, setting: Some(MinInSync::Two), rules: Rules::all() };
-    let witness = as_joiner(&applying("b", MemberKind::Witness));
-    assert_eq!(admission.next_step(&witness, &[]), Err(JoinDenial::NoPartner));
+fn a_second_replica_forms_a_pair_unless_one_copy_is_configured() {
+    let witness = applying("b", MemberKind::Witness);
+    assert_eq!(decide(&alone(), &witness, Rules::all()), Err(JoinDenial::NoPartner));
 
-    let replica = applying("b", MemberKind::Replica);
-    let value = join_all(alone(), std::slice::from_ref(&replica));
-    let step = Admission { value: &value, ..admission }.next_step(&as_joiner(&replica), &[]);
-    assert!(matches!(step, Ok(MemberStep::Voters(_))), "{step:?}");
+    let replica = [applying("b", MemberKind::Replica)];
+    let pair = join_all(alone(), &replica);
+    assert_eq!((pair.voters.len(), pair.config.min_in_sync), (2, MinInSync::Two));
+    assert_eq!(join_beside(alone(), &replica, Some(MinInSync::One), &[]).voters.len(), 1);
+}
+
+#[test]
+fn a_learner_replaces_a_voter_that_is_gone_and_waits_for_one_that_may_be_restarting() {
+    let learner = applying("d", MemberKind::Replica);
+    let value = join_all(first(1), std::slice::from_ref(&learner));
+    let silent = vote_at(&value, "b");
+
+    let silences = &[(silent, Silence::Recent)];
+    let admission = Admission { value: &value, setting: None, silences, rules: Rules::all() };
+    let partner = as_joiner(&applying("e", MemberKind::Witness));
+    assert_eq!(admission.next_step(&as_joiner(&learner), &[partner]), Err(JoinDenial::VoterSilent));
+
+    let gone = [(silent, Silence::Lasting)];
+    let witness = applying("e", MemberKind::Witness);
+    assert_eq!(join_beside(value.clone(), &[witness], None, &gone), value, "it holds no data");
+
+    let members = value.config.members().count();
+    let value = join_beside(value, std::slice::from_ref(&learner), None, &gone);
+    assert_eq!((value.voters.len(), value.config.members().count()), (3, members));
+    assert!(value.voters.addresses(silent).is_none());
+    assert!(value.config.is_member(InstanceId(learner.instance)));
+    assert!(value.config.is_excluded(InstanceId(empty("b", 1).instance)));
+}
+
+#[test]
+fn replacements_never_fill_a_group() {
+    let names: Vec<_> =
+        (b'b'..=b'z').chain(b'A'..=b'Z').map(|it| char::from(it).to_string()).collect();
+    let mut value = first_value(&[&empty("a", 1), &empty("b", 1), &empty("c", 1)], 3);
+    for step in names.windows(3) {
+        let gone = [(vote_at(&value, &step[0]), Silence::Lasting)];
+        value = join_beside(value, &[applying(&step[2], MemberKind::Replica)], None, &gone);
+        assert_eq!((value.voters.len(), value.config.members().count()), (3, 3));
+    }
+    assert_eq!(value.config.replicas.len(), 7);
 }
 
 #[test]
@@ -412,7 +468,7 @@ fn a_witness_that_joins_never_lowers_the_copies_that_a_write_needs() {
     assert_eq!((value.voters.len(), value.config.min_in_sync), (3, MinInSync::Two));
 
     let value = join_all(alone(), &[witness, applying("b", MemberKind::Replica)]);
-    assert_eq!((value.voters.len(), value.config.min_in_sync), (3, MinInSync::One));
+    assert_eq!((value.voters.len(), value.config.min_in_sync), (3, MinInSync::Two));
 }
 
 #[test]

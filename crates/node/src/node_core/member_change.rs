@@ -210,6 +210,12 @@ impl NodeCore {
             ));
         }
 
+        if self.describe().check_layout(node).is_err() {
+            return Some(MemberStep::Refuse(
+                "the node's program would misread commands or replies, whose order or types it has changed",
+            ));
+        }
+
         if added == Some(MemberKind::Replica)
             && (node.waits_for_apply || self.options.waits_for_apply)
             && is_third_replica(&value.config, node)
@@ -259,7 +265,8 @@ impl NodeCore {
 
         let find = |at: &String| Joiner::at(at, nodes.get(at)?, group, rules);
         let joiners: Vec<_> = nodes.keys().filter_map(find).collect();
-        let admission = Admission { value, setting: self.options.terms.pair_setting(), rules };
+        let setting = self.options.terms.pair_setting();
+        let admission = Admission { value, setting, silences: &self.silences(), rules };
 
         // The answers say nothing about a node that has been noted since the questions were sent.
         let stage = std::mem::take(&mut self.change_mut(id)?.stage);

@@ -22,7 +22,7 @@
 //! |---|---|
 //! | getting a vote | `bootstrap` and `seeds` decide, `entry` acts |
 //! | becoming a member | `formation` decides, `joining` acts; `moves` |
-//! | adding itself | `application` asks, `self_join` decides on the primary |
+//! | adding itself | `application` asks, `self_join` decides on the primary; `replacement`, `silent_voters` |
 //! | running | `open_replica`, `command_version`, `store_watch`, `state_mismatch`, `rebuilding` |
 //! | requests | `requests`, `member_change`, `switchover` |
 //! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
@@ -58,9 +58,11 @@ mod open_replica;
 mod readiness;
 mod rebuilding;
 mod recent_errors;
+mod replacement;
 mod requests;
 mod seeds;
 mod self_join;
+mod silent_voters;
 mod state_mismatch;
 mod status;
 mod store_watch;
@@ -71,6 +73,7 @@ mod tests;
 mod timeouts;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_replica::internals::generation::GenerationState;
@@ -89,6 +92,7 @@ use self::requests::Pending;
 use self::switchover::OutgoingSwitchover;
 use self::tasks::{Answers, PollPause, Task, Tasks};
 use crate::error::Error;
+use crate::state_machine::CommandLayout;
 
 #[cfg(test)]
 pub(crate) use self::bootstrap::{first_voter, tests::first};
@@ -126,6 +130,7 @@ pub struct NodeOptions {
     pub replica_group: Option<ClusterId>,
     pub terms: BootstrapTerms,
     pub command_version: u32,
+    pub layout: Option<Arc<CommandLayout>>,
     /// Whether a write is answered only when the mirror has applied it.
     pub waits_for_apply: bool,
     /// Whether the node asks for a bootstrap without a caller.
@@ -329,6 +334,11 @@ impl NodeCore {
         [self.tasks.deadline(), voters, self.next_look()].into_iter().flatten().min()
     }
 
+    /// Returns whether the node waits for its replica to open.
+    pub(crate) const fn is_opening(&self) -> bool {
+        matches!(self.phase, Phase::Opening(_))
+    }
+
     /// Returns the status as of the last step.
     #[must_use]
     pub const fn status(&self) -> &NodeStatus {
@@ -364,7 +374,7 @@ impl NodeCore {
             Input::ReplicaFailed { cause, text } => self.on_replica_failed(cause, text),
             Input::Voters(input) => {
                 if let outrigger_replica::internals::voters::Input::Unreachable(voter) = input {
-                    self.probe_silent_voter(voter);
+                    self.on_voter_unreachable(voter);
                 }
                 self.step_quorum(input);
             }
@@ -386,6 +396,7 @@ impl NodeCore {
                 }
                 self.tasks.record(question, response);
             }
+            Input::HeardOf(node) => self.hear_of(&node),
             Input::Handshake { address, result } => self.on_handshake(address, result),
             Input::LogRead(report) => self.on_log_read(report),
             Input::PrimaryConfirmed { id, result } => match result {

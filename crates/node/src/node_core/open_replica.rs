@@ -19,6 +19,7 @@ use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
+use super::silent_voters::SilentVoter;
 use super::state_mismatch::HashComparison;
 use super::store_watch::StoreWatch;
 use super::tasks::Task;
@@ -58,8 +59,7 @@ pub(super) struct OpenReplica {
     pub(super) health: Health,
     pub(super) store: StoreWatch,
     pub(super) hash_comparison: Option<HashComparison>,
-    /// When to look next at each voter that does not answer.
-    pub(super) silent_voter_probes: BTreeMap<VoterId, Micros>,
+    pub(super) silent_voters: BTreeMap<VoterId, SilentVoter>,
     pub(super) join_denial: Option<LastDenial>,
     /// The addresses of the nodes that have asked this primary for a vote, and may need a partner.
     pub(super) joiners: BTreeSet<String>,
@@ -139,7 +139,7 @@ impl NodeCore {
             health: Health::new(self.now),
             store: StoreWatch::default(),
             hash_comparison: None,
-            silent_voter_probes: BTreeMap::new(),
+            silent_voters: BTreeMap::new(),
             join_denial: None,
             joiners: BTreeSet::new(),
             opened_at: self.now,
@@ -187,7 +187,7 @@ impl NodeCore {
 
         match &input {
             voters::Input::Reply(reply) => {
-                open.silent_voter_probes.remove(&reply.voter);
+                open.silent_voters.remove(&reply.voter);
                 open.health.on_commit_reported(reply.commit);
                 open.on_voter_asked(self.now, replica, reply.voter, true);
             }
@@ -353,6 +353,7 @@ impl NodeCore {
 
         if self.recorded != value {
             self.recorded = value;
+            self.forget_former_voters();
             self.expect_changes();
             self.wake_member_changes();
         }

@@ -12,7 +12,6 @@ use outrigger_replica::{Role, StoreFault};
 use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 
-use super::conditions::StateMismatch;
 use super::formation::is_recorded;
 use super::status::{NodeRole, NodeStatus};
 use super::{NodeCore, Phase};
@@ -35,7 +34,7 @@ pub enum Readiness {
     /// | witness | yes | it has none |
     ///
     /// A replica that has [added itself](crate::NodeConfig::join) counts as a read replica for as
-    /// long as it has no partner with which it could get its vote.
+    /// long as it has no partner with which it could get its vote, and every voter answers.
     Ready,
     /// It is starting, or the group has yet to record its vote, its replica or its
     /// [`command_version`](crate::NodeConfig::command_version).
@@ -50,7 +49,7 @@ pub enum Readiness {
     /// [`NodeStatus::stale`] has the reason.
     Stale,
     /// It runs, but its copy cannot be relied on, because its disk is full, its store is corrupt,
-    /// or a majority has another state. [`NodeStatus`] has the reason.
+    /// or its state differs from that of others. [`NodeStatus`] has the reason.
     Impaired,
     /// It has failed, or was shut down.
     Stopped,
@@ -100,7 +99,6 @@ impl NodeCore {
 
     /// Returns the readiness that goes with the other fields of `status`.
     pub(super) fn readiness(&self, status: &NodeStatus) -> Readiness {
-        let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
         let is_corrupt = status.store_fault.as_ref().is_some_and(StoreFault::is_corruption);
 
         if self.phase.is_stopped() {
@@ -109,7 +107,7 @@ impl NodeCore {
             Readiness::Impaired
         } else if status.waiting.is_some() {
             Readiness::Waiting
-        } else if status.paused.is_some() || is_outvoted {
+        } else if status.paused.is_some() || status.state_mismatch.is_some() {
             Readiness::Impaired
         } else if status.stale.is_some() {
             Readiness::Stale

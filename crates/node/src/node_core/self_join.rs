@@ -9,21 +9,24 @@
 //! value, and the node repeats its request, so either side may crash at any time.
 //!
 //! A join avoids an even number of voters, because the majority would grow by as much as the
-//! group. A group of one would stop for good if its second node died, and could not even remove it.
-//! So two nodes get their votes in one change if the number is odd, as in LXD and dqlite, and a node
-//! without a partner waits. `docs/design/voters.md` lists the interleavings.
+//! group. So two nodes get their votes in one change if the number is odd, as in LXD and dqlite, and
+//! a node without a partner waits, or [replaces](super::replacement) a voter that is gone. Only the
+//! second replica does not wait, because every write would otherwise be on one disk.
+//! `docs/design/voters.md` lists the interleavings.
 //!
 //! These decisions do no I/O. `member_change` gathers their input and carries them out.
 
 use outrigger_net::{MinInSync, ReplicaKind};
 use outrigger_replica::internals::voters::{
-    MAX_VOTERS, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterChange, admit_member,
+    MAX_VOTERS, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterChange, VoterId,
+    admit_member,
 };
 use outrigger_replica::internals::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId};
 use serde::{Deserialize, Serialize};
 
 use super::description::Description;
+use super::replacement::{self, Silence};
 
 /// The size of a group from which it accepts no new node. A member that has lost its disk is listed
 /// twice while it is replaced, so joins use only half of the room in a value.
@@ -40,6 +43,8 @@ pub enum JoinDenial {
     Removed,
     /// The node could vote, but the number of voters would then be even.
     NoPartner,
+    /// A voter does not answer. The node takes its place unless it returns soon.
+    VoterSilent,
 }
 
 /// A node that asks to join, as the primary has found it at its address.
@@ -87,6 +92,8 @@ pub(super) struct Admission<'a> {
     pub(super) value: &'a RegisterValue,
     /// The `min_in_sync` that the administrator has chosen, if any.
     pub(super) setting: Option<MinInSync>,
+    /// The voters that do not answer.
+    pub(super) silences: &'a [(VoterId, Silence)],
     pub(super) rules: Rules,
 }
 
@@ -98,6 +105,8 @@ enum MissingStep {
     Vote,
     /// The kind of a replica that belongs in the recorded set.
     Membership,
+    /// The exclusion of the replica that it displaces.
+    Replacement,
     Nothing,
 }
 
@@ -119,8 +128,11 @@ impl Admission<'_> {
             MissingStep::Log => {
                 Ok(admit_member(self.value, &joiner.node, Some(MemberKind::ReadReplica), None))
             }
-            MissingStep::Vote if joiner.may_vote => self.vote_step(joiner, others),
+            MissingStep::Vote if joiner.may_vote && self.awaits_vote(joiner) => {
+                self.vote_step(joiner, others)
+            }
             MissingStep::Membership => Ok(self.membership_step(joiner)),
+            MissingStep::Replacement => Ok(self.replacement_step(joiner)),
             // The node asks again when it has caught up.
             MissingStep::Vote | MissingStep::Nothing => Ok(MemberStep::Done),
         }
@@ -128,7 +140,9 @@ impl Admission<'_> {
 
     /// Returns whether a node is to get a vote, now or when it has caught up.
     pub(super) fn awaits_vote(&self, joiner: &Joiner) -> bool {
-        self.missing_step(joiner) == MissingStep::Vote && self.refusal(joiner) == Ok(None)
+        self.missing_step(joiner) == MissingStep::Vote
+            && !self.value.config.is_excluded(joiner.node.instance)
+            && self.refusal(joiner) == Ok(None)
     }
 
     fn missing_step(&self, joiner: &Joiner) -> MissingStep {
@@ -142,6 +156,9 @@ impl Admission<'_> {
                 MissingStep::Membership
             }
             (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) => MissingStep::Vote,
+            _ if replacement::is_replacing(&self.value.config, joiner.node.instance) => {
+                MissingStep::Replacement
+            }
             _ => MissingStep::Nothing,
         }
     }
@@ -178,43 +195,66 @@ impl Admission<'_> {
     }
 
     fn vote_step(&self, joiner: &Joiner, others: &[Joiner]) -> Result<MemberStep, JoinDenial> {
-        let mut new_voters = vec![&joiner.node];
-        if self.needs_partner(joiner) && self.rules.enforces(Rule::S14OddVoters) {
-            let mut partners = others.iter().filter(|other| {
-                other.node.voter != joiner.node.voter && other.may_vote && self.awaits_vote(other)
-            });
-            new_voters.push(&partners.next().ok_or(JoinDenial::NoPartner)?.node);
+        let vote = |node: &NodeIdentity| (node.voter, vec![node.address.clone()]);
+        let mut add = vec![vote(&joiner.node)];
+
+        // More voters beside a silent one would only raise the majority.
+        let silent = replacement::replaceable_voter(self.value, self.silences, joiner.kind);
+        match silent.filter(|_| self.rules.enforces(Rule::S14Replacement)) {
+            Some((_, Silence::Recent)) => return Err(JoinDenial::VoterSilent),
+            Some((gone, Silence::Lasting)) => {
+                return Ok(MemberStep::Voters(VoterChange { remove: Some(gone), add }));
+            }
+            None => {}
         }
 
-        let add = new_voters.iter().map(|node| (node.voter, vec![node.address.clone()])).collect();
+        if self.value.voters.len() % 2 == 1 && self.rules.enforces(Rule::S14OddVoters) {
+            let partner = others.iter().find(|other| {
+                other.node.voter != joiner.node.voter && other.may_vote && self.awaits_vote(other)
+            });
+            match partner {
+                Some(partner) => add.push(vote(&partner.node)),
+                None if self.is_second_copy(joiner) => {}
+                None => return Err(JoinDenial::NoPartner),
+            }
+        }
         Ok(MemberStep::Voters(VoterChange { remove: None, add }))
     }
 
-    /// Returns whether a vote for this node alone would make the number of voters even against the
-    /// administrator's wish. Whoever sets `min_in_sync = 2` prefers a second copy to availability.
-    fn needs_partner(&self, joiner: &Joiner) -> bool {
-        let voters = self.value.voters.len();
-        let is_second_copy = voters == 1 && joiner.kind == MemberKind::Replica;
-        let is_wanted_alone = is_second_copy && self.setting == Some(MinInSync::Two);
-        voters % 2 == 1 && !is_wanted_alone
+    /// Returns whether this node would form a pair with the only voter. Whoever sets
+    /// `min_in_sync = 1` prefers a group that survives its death to a second copy.
+    fn is_second_copy(&self, joiner: &Joiner) -> bool {
+        self.value.voters.len() == 1
+            && joiner.kind == MemberKind::Replica
+            && self.setting != Some(MinInSync::One)
     }
 
-    /// Makes a replica that votes a full one.
-    ///
-    /// A join never lowers the number of disks that a write needs. If the replica forms the group's
-    /// first pair beside a witness, writes have needed only one so far. The pair then gets the
-    /// default of a group with a witness, so that the newcomer's death does not stop them.
+    /// Makes a replica that votes a full one, or the replacement of a member that has lost its vote.
     fn membership_step(&self, joiner: &Joiner) -> MemberStep {
-        let RegisterValue { config, voters } = self.value;
-        let mut new = config.with_kind(joiner.node.instance, ReplicaKind::Full);
+        let config = &self.value.config;
+        let mut new =
+            config.with_kind(joiner.node.instance, replacement::entering_kind(self.value));
         new.version = config.version.next();
 
+        // The group's first pair waits for its mirror, unless the administrator has chosen otherwise.
         let full = config.replicas.iter().filter(|it| it.kind != ReplicaKind::ReadReplica);
-        let holds_data =
-            |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
-        if full.count() == 1 && !voters.iter().all(|(_, at)| holds_data(at)) {
-            new.min_in_sync = self.setting.unwrap_or(MinInSync::One);
+        if full.count() == 1 {
+            new.min_in_sync = self.setting.unwrap_or(MinInSync::Two);
         }
+        MemberStep::Replicas(new)
+    }
+
+    fn replacement_step(&self, joiner: &Joiner) -> MemberStep {
+        let config = &self.value.config;
+        let instance = joiner.node.instance;
+
+        // A displaced replica that has become the primary is not gone after all, and stays.
+        if config.displaced_by(instance).is_some_and(|old| old != config.primary) {
+            return MemberStep::Wait("it has not caught up, so the replica that it replaces stays");
+        }
+
+        let mut new = replacement::finish(self.value, instance);
+        new.version = config.version.next();
         MemberStep::Replicas(new)
     }
 }

@@ -3,7 +3,7 @@
 //! The primary's state is no more likely to be right than any other. So after each comparison every
 //! node asks the others for their hashes, and the majority of the replicas decides. A node that is
 //! outvoted is rebuilt, even if it is the primary. Without a majority nothing is decided, and the
-//! mirrors that differ from the primary only report the state mismatch.
+//! mirrors that differ from the primary only report the state mismatch, and refuse linearizable reads.
 //!
 //! Only hashes from the node's own build of the program count, because another build may hash a
 //! correct state differently. A verdict still needs a majority of all replicas, so that an upgrade

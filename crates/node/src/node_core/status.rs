@@ -68,6 +68,9 @@ pub struct NodeStatus {
     /// The number of intact members whose logs have caught up, the primary included. Only the
     /// primary knows that, so it is `None` on any other node.
     pub in_sync: Option<usize>,
+    /// How many more nodes the group can lose, whichever they are, and still commit. Stop no node
+    /// while this is zero. Only the primary knows it, so it is `None` on any other node.
+    pub can_lose: Option<usize>,
     /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
     /// Either the clock of a primary has jumped ahead, or this one is behind.
     pub time_ahead: Option<Duration>,
@@ -194,6 +197,7 @@ impl NodeCore {
             commit: replica.map_or(Lsn::ZERO, |replica| replica.commit),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
             in_sync: as_primary.map(|primary| primary.mirrors_in_sync + 1),
+            can_lose: self.can_lose(),
             // The lead shrinks all the time, and each change of the status wakes its watchers.
             time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),
             min_in_sync: config.map_or(0, ShardConfig::required_copies),

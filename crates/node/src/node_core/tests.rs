@@ -69,6 +69,7 @@ impl Member {
             replica_group: Some(random_values.group),
             terms: me.terms,
             command_version: 0,
+            layout: None,
             waits_for_apply: false,
             init: false,
             join: None,

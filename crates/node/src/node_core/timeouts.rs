@@ -17,7 +17,7 @@ const MAX_STRETCH: u32 = 3;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
     /// For a node to describe itself, on a new connection.
-    pub(super) describe: Duration,
+    pub(crate) describe: Duration,
     /// For a connection to a voter to open.
     pub(crate) voter_connection: Duration,
     /// The silence after which a stream counts as lost, and the lag up to which a mirror is in

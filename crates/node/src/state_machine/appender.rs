@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tokio::time::timeout_at;
 
 use super::entry::MAX_HEAD_BYTES;
+use crate::overload::Permit;
 use crate::parts::{self, ABORT_BATCH};
 use crate::process::{blocking_task, in_task};
 
@@ -46,13 +47,41 @@ pub(super) struct LargeCommandPermit {
 struct Queued {
     epoch: Epoch,
     record: Vec<u8>,
-    appended: oneshot::Sender<Result<PendingCommit, AppendError>>,
+    write_permit: Arc<Permit>,
+    appended: oneshot::Sender<Result<Unapplied, AppendError>>,
+}
+
+/// A command in the log. If nobody waits for it any more, it counts against the limit on writes
+/// until it is applied, or until its epoch ends.
+pub(super) struct Unapplied {
+    pub(super) commit: PendingCommit,
+    write_permit: Option<Arc<Permit>>,
+}
+
+impl Unapplied {
+    pub(super) const fn new(commit: PendingCommit, write_permit: Arc<Permit>) -> Self {
+        Self { commit, write_permit: Some(write_permit) }
+    }
+
+    /// Notes that the command was applied, or that its epoch has ended.
+    pub(super) fn settle(&mut self) {
+        self.write_permit = None;
+    }
+}
+
+impl Drop for Unapplied {
+    fn drop(&mut self) {
+        if let Some(permit) = self.write_permit.take() {
+            let commit = self.commit.clone();
+            permit.hold_until(Box::pin(async move { drop(commit.applied().await) }));
+        }
+    }
 }
 
 pub(super) enum Appended {
-    Now(Result<PendingCommit, AppendError>),
+    Now(Result<Unapplied, AppendError>),
     /// The record is appended after a large command, even if this is dropped.
-    Later(oneshot::Receiver<Result<PendingCommit, AppendError>>),
+    Later(oneshot::Receiver<Result<Unapplied, AppendError>>),
 }
 
 /// Why a command was not written.
@@ -91,16 +120,22 @@ impl CommandAppender {
     }
 
     /// Appends the record of a command that needs no parts. This does not wait.
-    pub(super) fn append(&self, epoch: Epoch, record: Vec<u8>) -> Appended {
+    pub(super) fn append(
+        &self,
+        epoch: Epoch,
+        record: Vec<u8>,
+        write_permit: Arc<Permit>,
+    ) -> Appended {
         // ORDER: the lock is held during the append, so that no first part can come before it.
         let queue = self.queue.read();
         let Some(queue) = &*queue else {
-            return Appended::Now(self.append_batch(epoch, &[&record]));
+            let commit = self.append_batch(epoch, &[&record]);
+            return Appended::Now(commit.map(|commit| Unapplied::new(commit, write_permit)));
         };
 
         // If the queue is gone, the dropped sender reports that.
         let (appended, result) = oneshot::channel();
-        queue.send(Queued { epoch, record, appended }).ok();
+        queue.send(Queued { epoch, record, write_permit, appended }).ok();
         Appended::Later(result)
     }
 
@@ -139,9 +174,11 @@ impl CommandAppender {
         // ORDER: the lock is held until the queue is empty, so that no later command overtakes it.
         let mut queue = self.queue.write();
         *queue = None;
-        for Queued { epoch, record, appended } in queued {
+        for Queued { epoch, record, write_permit, appended } in queued {
+            let commit = self.append_batch(epoch, &[&record]);
+
             // The writer may have stopped waiting.
-            appended.send(self.append_batch(epoch, &[&record])).ok();
+            appended.send(commit.map(|commit| Unapplied::new(commit, write_permit))).ok();
         }
         drop(queue);
 

@@ -2,13 +2,20 @@
 //!
 //! Every write encodes a command, and every replica decodes it. CBOR takes several times as long
 //! as `postcard` for that, so a state machine has to ask for it.
+//!
+//! Neither encoding carries every value that serde accepts, and some values come back as others.
+//! So whoever encodes a message also decodes it, and compares it with the original.
 
 use std::fmt;
+use std::mem::discriminant;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::decode_cbor_message;
+use super::fingerprint::message_fingerprint;
+use super::layout::{CommandLayout, Order, is_self_describing};
+use super::strict::Pass;
 use super::write::WriteError;
 
 /// How the commands and replies of a state machine are encoded, in the log and between nodes.
@@ -36,15 +43,14 @@ use super::write::WriteError;
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CommandEncoding {
-    /// [postcard](https://docs.rs/postcard), which is smaller and faster, but stores no names. It
-    /// supports neither `serde_json::Value` nor `untagged`, `tag`, `flatten` or
-    /// `skip_serializing_if`. A command with a skipped field is usually refused, but its bytes may
-    /// also be decoded as another command.
+    /// [postcard](https://docs.rs/postcard), which is smaller and faster, but stores no names. A
+    /// command is refused if it has a `serde_json::Value`, or needs `untagged`, `tag`, `flatten` or
+    /// `skip_serializing_if`.
     #[default]
     Postcard,
     /// CBOR ([RFC 8949](https://www.rfc-editor.org/rfc/rfc8949)), which describes itself, and
-    /// supports all of those. As in JSON, `Some(None)`, `Some(())` and `Some(Value::Null)` become
-    /// `None`. A value may have 256 levels.
+    /// supports all of those. A command is refused if it has `Some(None)`, `Some(())` or
+    /// `Some(Value::Null)`, which look like `None` in CBOR, or more than 256 levels.
     Cbor,
 }
 
@@ -86,6 +92,11 @@ pub(crate) enum MessageError {
     Postcard(#[from] postcard::Error),
     #[error("{0}")]
     Cbor(String),
+    /// It is too deep, or its own `Serialize` has failed. No other encoding would help.
+    #[error("{0}")]
+    Unserializable(String),
+    #[error("it would be decoded as another value")]
+    Altered,
     #[error("{0} bytes are left over, as if another release had added a field")]
     BytesLeftOver(usize),
 }
@@ -98,11 +109,17 @@ pub struct CommandCodec<C, R> {
     pub(crate) encoding: CommandEncoding,
     pub(crate) command: MessageCodec<C>,
     pub(crate) reply: MessageCodec<R>,
+    trace: fn(Order) -> CommandLayout,
 }
 
 impl<C: Serialize + DeserializeOwned, R: Serialize + DeserializeOwned> CommandCodec<C, R> {
     pub(crate) const fn new(encoding: CommandEncoding) -> Self {
-        Self { encoding, command: MessageCodec::new(encoding), reply: MessageCodec::new(encoding) }
+        Self {
+            encoding,
+            command: MessageCodec::new(encoding),
+            reply: MessageCodec::new(encoding),
+            trace: CommandLayout::of::<C, R>,
+        }
     }
 }
 
@@ -116,36 +133,58 @@ impl<C, R> CommandCodec<C, R> {
         copy.map_err(|error| WriteError::InvalidCommand { reason: self.explain(&error) })
     }
 
+    pub(crate) fn layout(&self) -> CommandLayout {
+        (self.trace)(match self.encoding {
+            CommandEncoding::Postcard => Order::Significant,
+            CommandEncoding::Cbor => Order::Free,
+        })
+    }
+
     /// Says why a command is refused, and what its author can do.
     pub(crate) fn explain(&self, error: &MessageError) -> String {
-        let advice = match self.encoding {
-            CommandEncoding::Postcard => {
-                "for `serde_json::Value`, `untagged`, `tag`, `flatten` or `skip_serializing_if`, \
-                 give the state machine `const ENCODING: CommandEncoding = CommandEncoding::Cbor`"
+        let advice = match (error, self.encoding) {
+            (MessageError::Unserializable(_), _) => return error.to_string(),
+            (_, CommandEncoding::Postcard) => {
+                "put variants with `#[serde(skip)]` last, and for `serde_json::Value`, `untagged`, \
+                 `tag`, `flatten` or `skip_serializing_if`, give the state machine `const \
+                 ENCODING: CommandEncoding = CommandEncoding::Cbor`"
             }
-            CommandEncoding::Cbor => {
-                "its `Deserialize` has to read all that its `Serialize` writes"
+            (_, CommandEncoding::Cbor) => {
+                "its `Deserialize` has to read all that its `Serialize` writes, which rules out \
+                 `Some(None)`, `Some(())`, `Some(Value::Null)` and untagged variants that look alike"
             }
         };
-        format!("{error}; {advice}; if the command is new, upgrade the primary first")
+        format!("{error}; {advice}")
     }
 }
 
 pub(crate) struct MessageCodec<T> {
     encode: fn(&T) -> Result<Vec<u8>, MessageError>,
     decode: fn(&[u8]) -> Result<T, MessageError>,
+    decode_logged: fn(&[u8]) -> Result<T, MessageError>,
 }
 
 impl<T: Serialize + DeserializeOwned> MessageCodec<T> {
     const fn new(encoding: CommandEncoding) -> Self {
         match encoding {
-            CommandEncoding::Postcard => Self { encode: encode_postcard, decode: decode_postcard },
-            CommandEncoding::Cbor => Self { encode: encode_cbor, decode: decode_cbor },
+            CommandEncoding::Postcard => Self {
+                encode: |message| {
+                    encode_faithfully(message, encode_postcard, decode_postcard::<T, true>)
+                },
+                decode: decode_postcard::<T, true>,
+                decode_logged: decode_postcard::<T, false>,
+            },
+            CommandEncoding::Cbor => Self {
+                encode: |message| encode_faithfully(message, encode_cbor, decode_cbor::<T, true>),
+                decode: decode_cbor::<T, true>,
+                decode_logged: decode_cbor::<T, false>,
+            },
         }
     }
 }
 
 impl<T> MessageCodec<T> {
+    /// Encodes a message, unless the bytes would be decoded as another one.
     pub(crate) fn encode(&self, message: &T) -> Result<Vec<u8>, MessageError> {
         (self.encode)(message)
     }
@@ -155,15 +194,52 @@ impl<T> MessageCodec<T> {
     pub(crate) fn decode(&self, bytes: &[u8]) -> Result<T, MessageError> {
         (self.decode)(bytes)
     }
+
+    /// As [`Self::decode`], without the limit on depth. That limit depends on the build, and a
+    /// replica has to apply whatever its primary has accepted.
+    pub(super) fn decode_logged(&self, bytes: &[u8]) -> Result<T, MessageError> {
+        (self.decode_logged)(bytes)
+    }
+}
+
+fn encode_faithfully<T: Serialize + DeserializeOwned>(
+    message: &T,
+    encode: fn(&T) -> Result<Vec<u8>, MessageError>,
+    decode: fn(&[u8]) -> Result<T, MessageError>,
+) -> Result<Vec<u8>, MessageError> {
+    // ORDER: the fingerprint refuses a value that is deep enough to overflow the encoder's stack.
+    let written = message_fingerprint(message)
+        .map_err(|error| MessageError::Unserializable(error.to_string()))?;
+    let bytes = encode(message)?;
+    let copy = decode(&bytes)?;
+
+    // Serde does not say which variant of an untagged enum it writes. Other enums, such as `Cow`,
+    // may come back as another variant with the same meaning.
+    let is_other_variant =
+        discriminant(&copy) != discriminant(message) && is_self_describing::<T>();
+    if is_other_variant || message_fingerprint(&copy).ok() != Some(written) {
+        return Err(MessageError::Altered);
+    }
+    Ok(bytes)
 }
 
 fn encode_postcard<T: Serialize>(message: &T) -> Result<Vec<u8>, MessageError> {
-    Ok(postcard::to_stdvec(message)?)
+    // Counting first costs less than growing the buffer, and nothing for a `Vec<u8>`.
+    let mut bytes = vec![0; postcard::experimental::serialized_size(message)?];
+    let written = postcard::to_slice(message, &mut bytes)?.len();
+    bytes.truncate(written);
+    Ok(bytes)
 }
 
-fn decode_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
-    let (message, rest) = postcard::take_from_bytes(bytes)?;
-    check_used_up(rest)?;
+fn decode_postcard<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
+    bytes: &[u8],
+) -> Result<T, MessageError> {
+    let pass = Pass::new(None);
+    let pass = if LIMITS_DEPTH { pass.with_depth_limit() } else { pass };
+
+    let mut deserializer = postcard::Deserializer::from_bytes(bytes);
+    let message = pass.deserialize(&mut deserializer)?;
+    check_used_up(deserializer.finalize()?)?;
     Ok(message)
 }
 
@@ -174,9 +250,11 @@ fn encode_cbor<T: Serialize>(message: &T) -> Result<Vec<u8>, MessageError> {
     Ok(bytes)
 }
 
-fn decode_cbor<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, MessageError> {
-    let message =
-        decode_cbor_message(&mut bytes).map_err(|error| MessageError::Cbor(error.to_string()))?;
+fn decode_cbor<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
+    mut bytes: &[u8],
+) -> Result<T, MessageError> {
+    let message = decode_cbor_message::<T, LIMITS_DEPTH>(&mut bytes)
+        .map_err(|error| MessageError::Cbor(error.to_string()))?;
     check_used_up(bytes)?;
     Ok(message)
 }

@@ -113,7 +113,7 @@ fn hostile_cbor_is_refused_without_a_panic_a_hang_or_a_large_allocation() {
     // Arrays and maps of definite and of indefinite length.
     for level in [&b"\x81"[..], b"\x9F", b"\xA1\x61a", b"\xBF\x61a"] {
         let deep = [level.repeat(10_000), vec![0]].concat();
-        assert!(refusal(&deep).contains("256 levels"), "{level:?}");
+        assert!(refusal(&deep).contains("nested too deeply"), "{level:?}");
     }
 
     // Each level alone would fit, and would make its collection reserve that much.

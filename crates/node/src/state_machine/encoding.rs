@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::fingerprint::fingerprint;
 use super::large_map::abridged;
-use super::unknown_fields::{self, UnknownFields};
+use super::lost_fields;
+use super::strict::{Pass, UnknownFields};
 
 /// The least size of the decoder's buffer. It reads a string of indefinite length in pieces, and
 /// makes no progress if a character does not fit.
@@ -60,13 +61,15 @@ impl Original {
 /// Encodes a state. Nothing may depend on the bytes before they have passed
 /// [`Original::read_back`].
 pub(super) fn encode_state(state: &impl Serialize, to: impl Write) -> Result<Original, StateError> {
+    // ORDER: the fingerprint refuses a state that is deep enough to overflow the encoder's stack.
+    let (fingerprint, left_out) = abridged(|| fingerprint(state));
+    let original = Original { fingerprint: fingerprint.map_err(invalid)?, left_out };
+
     ciborium::into_writer(state, to).map_err(|error| match error {
         ciborium::ser::Error::Io(cause) => StateError::Io(cause),
         ciborium::ser::Error::Value(reason) => StateError::Invalid(reason),
     })?;
-
-    let (fingerprint, left_out) = abridged(|| fingerprint(state));
-    Ok(Original { fingerprint: fingerprint.map_err(invalid)?, left_out })
+    Ok(original)
 }
 
 /// Decodes a state in which no string is longer than `max_string_bytes`. It is an error if `T` does
@@ -75,7 +78,22 @@ pub(super) fn decode_state<T: DeserializeOwned>(
     encoded: impl Read,
     max_string_bytes: u64,
 ) -> Result<T, StateError> {
-    decode(encoded, max_string_bytes).map(|Complete(state)| state)
+    decode(encoded, max_string_bytes).map(|Complete { state, .. }| state)
+}
+
+/// As [`decode_state`], for bytes that another release may have written. `reopen` yields them again.
+pub(super) fn decode_stored_state<T: Serialize + DeserializeOwned, R: Read>(
+    encoded: impl Read,
+    max_string_bytes: u64,
+    reopen: impl Fn() -> io::Result<R>,
+) -> Result<T, StateError> {
+    let Complete { state, has_buffered } = decode(encoded, max_string_bytes)?;
+    if has_buffered && let Some(name) = lost_fields::find(&state, reopen)? {
+        return Err(invalid(format_args!(
+            "the state has no field `{name}`, whose value would be lost"
+        )));
+    }
+    Ok(state)
 }
 
 /// As [`decode_state`], for an earlier version of the state. A program raises its version in order
@@ -89,35 +107,46 @@ pub(super) fn decode_earlier_state<T: DeserializeOwned>(
 
 /// Decodes a command or a reply from the start of `bytes`, and leaves the rest there. Whatever
 /// lengths the bytes claim, the memory that this takes is proportional to their number.
-pub(super) fn decode_cbor_message<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, StateError> {
+pub(super) fn decode_cbor_message<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
+    bytes: &mut &[u8],
+) -> Result<T, StateError> {
     // A collection may reserve memory for as many elements as it is told to expect.
     let Extents { longest_string, declared_items } = extents(*bytes)?;
     if declared_items > bytes.len() as u64 {
         return Err(invalid("it declares more elements than it has bytes"));
     }
-    decode(bytes, longest_string).map(|Exact(message)| message)
+    decode(bytes, longest_string).map(|Exact::<T, LIMITS_DEPTH>(message)| message)
 }
 
 /// The decoder takes only a type, so these stand for the values of [`UnknownFields`].
-struct Complete<T>(T);
+struct Complete<T> {
+    state: T,
+    has_buffered: bool,
+}
 struct Partial<T>(T);
-struct Exact<T>(T);
+struct Exact<T, const LIMITS_DEPTH: bool>(T);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Exact<T> {
+impl<'de, T: Deserialize<'de>, const LIMITS_DEPTH: bool> Deserialize<'de>
+    for Exact<T, LIMITS_DEPTH>
+{
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        unknown_fields::deserialize(deserializer, UnknownFields::RefuseUnlessNull).map(Self)
+        let pass = Pass::new(Some(UnknownFields::RefuseUnlessNull));
+        let pass = if LIMITS_DEPTH { pass.with_depth_limit() } else { pass };
+        pass.deserialize(deserializer).map(Self)
     }
 }
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Complete<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        unknown_fields::deserialize(deserializer, UnknownFields::Refuse).map(Self)
+        let pass = Pass::new(Some(UnknownFields::Refuse));
+        let state = pass.deserialize(deserializer)?;
+        Ok(Self { state, has_buffered: pass.has_buffered() })
     }
 }
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Partial<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        unknown_fields::deserialize(deserializer, UnknownFields::Skip).map(Self)
+        Pass::new(Some(UnknownFields::Skip)).deserialize(deserializer).map(Self)
     }
 }
 
@@ -130,7 +159,9 @@ fn decode<T: DeserializeOwned>(encoded: impl Read, max_string_bytes: u64) -> Res
     ciborium::de::from_reader_with_buffer(encoded, &mut buffer).map_err(|error| match error {
         Error::Io(cause) if cause.kind() != ErrorKind::UnexpectedEof => StateError::Io(cause),
         Error::Semantic(_, reason) => StateError::Invalid(reason),
-        Error::RecursionLimitExceeded => invalid("it has more than 256 levels"),
+        Error::RecursionLimitExceeded => {
+            invalid("it is nested too deeply, with more than 256 levels")
+        }
         other => invalid(other),
     })
 }

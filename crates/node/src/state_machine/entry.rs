@@ -56,17 +56,6 @@ pub(super) fn encode(
     Ok(record)
 }
 
-/// As [`encode`], but refuses a command that cannot be decoded. In the log, it would stop every
-/// replica.
-pub(super) fn encode_checked<C, R>(
-    codec: &CommandCodec<C, R>,
-    head: &Head,
-    command: &[u8],
-) -> Result<Vec<u8>, MessageError> {
-    codec.command.decode(command)?;
-    Ok(encode(codec.encoding, head, command)?)
-}
-
 pub(crate) fn decode<C, R>(
     codec: &CommandCodec<C, R>,
     record: &Record,
@@ -87,10 +76,10 @@ pub(crate) fn decode<C, R>(
 
     let (head, command) =
         postcard::take_from_bytes(body).map_err(|error| unreadable(error.into()))?;
-    Ok((head, catch_panic(record, || codec.command.decode(command))?.map_err(unreadable)?))
+    Ok((head, catch_panic(record, || codec.command.decode_logged(command))?.map_err(unreadable)?))
 }
 
-/// Encodes the reply of a named write. The bytes are empty if the encoding does not support the
+/// Encodes the reply of a named write. The bytes are empty if the encoding would alter the
 /// reply, so that a repeated write finds it lost. An error would stop every replica at this record.
 pub(super) fn encode_reply<C, R>(
     codec: &CommandCodec<C, R>,

@@ -1,6 +1,7 @@
 //! File handling for state machines: snapshot directories, imports, and the marker of a newly
 //! created database.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,9 @@ use outrigger_wal::internals::disk::{create_private, is_volume_entry, make_dir, 
 use outrigger_wal::{DiskError, Lsn};
 
 /// The node's own names in the directory of a state.
-const OWN_NAMES: [&str; 4] = [
+const OWN_NAMES: [&str; 6] = [
+    LAYOUT_FILE,
+    NEW_LAYOUT_FILE,
     SNAPSHOTS_DIR,
     NEW_MARKER,
     outrigger_replica::internals::CORRUPTION_MARKER,
@@ -19,6 +22,9 @@ const OWN_NAMES: [&str; 4] = [
 ];
 /// What comparisons have found. It lies here so that a rebuild replaces it together with the state.
 pub(crate) const STATE_MISMATCH_FILE: &str = "outrigger-state-mismatch";
+/// The order of the fields and variants in commands and replies, and its successor before the rename.
+pub(super) const LAYOUT_FILE: &str = "outrigger-layout";
+pub(super) const NEW_LAYOUT_FILE: &str = "outrigger-layout-new";
 const SNAPSHOTS_DIR: &str = "outrigger-snapshots";
 /// The extension of a snapshot's directory that is no longer used, but could not be removed.
 const DROPPED: &str = "dropped";
@@ -29,7 +35,8 @@ const NEW_MARKER: &str = "outrigger-new";
 pub(super) fn mark_if_new(dir: &Path) -> Result<bool, StoreError> {
     let marker = dir.join(NEW_MARKER);
     let mut entries = fs::read_dir(dir).map_err(cannot("list", dir))?;
-    if entries.all(|entry| entry.is_ok_and(|entry| is_volume_entry(&entry.file_name()))) {
+    let holds_no_rows = |name: &OsStr| is_volume_entry(name) || name == LAYOUT_FILE;
+    if entries.all(|entry| entry.is_ok_and(|entry| holds_no_rows(&entry.file_name()))) {
         make_dir(&marker)?;
     }
     Ok(marker.exists())

@@ -1,5 +1,5 @@
-//! A serde serializer that hashes a value. The hash verifies that a snapshot decodes to the
-//! original state, and that replicas have the same state.
+//! A serde serializer that hashes a value. The hash verifies that a snapshot, a command or a reply
+//! decodes to the original value, and that replicas have the same state.
 //!
 //! Comparing encoded bytes would be wrong in both directions. Equal values can encode differently,
 //! because the iteration order of a `HashMap` or `HashSet` varies, so this hash ignores the order
@@ -9,7 +9,9 @@
 use serde::ser::{self, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The failure of a value's own `Serialize`.
+use super::depth::{Depth, TooDeep};
+
+/// The value is nested too deeply, or its own `Serialize` has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Error(String);
@@ -20,39 +22,74 @@ impl ser::Error for Error {
     }
 }
 
-type Hashed = Result<u64, Error>;
-
-pub(super) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
-    value.serialize(Hasher(0))
+impl From<TooDeep> for Error {
+    #[cold]
+    fn from(error: TooDeep) -> Self {
+        ser::Error::custom(error)
+    }
 }
 
-/// The hash of what precedes a value, or of the parts of a compound value so far.
-#[derive(Clone, Copy)]
-struct Hasher(u64);
+type Hashed = Result<u64, Error>;
 
-impl Hasher {
+/// Hashes a state. Replicas exchange the result, so it is the same in every release.
+pub(super) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
+    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP })
+}
+
+/// Hashes a command or a reply, which every write does twice. The result never leaves the process,
+/// and only has to reveal a value that serde has misread, so numbers are mixed more cheaply.
+pub(super) fn message_fingerprint(value: &impl Serialize) -> Hashed {
+    value.serialize(Hasher::<true> { hash: 0, depth: Depth::TOP })
+}
+
+#[derive(Clone, Copy)]
+struct Hasher<const IS_MESSAGE: bool> {
+    /// The hash of what precedes a value, or of the parts of a compound value so far.
+    hash: u64,
+    depth: Depth,
+}
+
+impl<const IS_MESSAGE: bool> Hasher<IS_MESSAGE> {
     #[inline]
     fn with(self, bytes: impl AsRef<[u8]>) -> Self {
-        Self(xxh3_64_with_seed(bytes.as_ref(), self.0))
+        Self { hash: xxh3_64_with_seed(bytes.as_ref(), self.hash), ..self }
+    }
+
+    #[inline]
+    fn with_number<const BYTES: usize>(self, bytes: [u8; BYTES]) -> Self {
+        if !IS_MESSAGE || BYTES > 8 {
+            return self.with(bytes);
+        }
+
+        let mut number = [0; 8];
+        number[..BYTES].copy_from_slice(&bytes);
+        let sum = self.hash.wrapping_add(u64::from_le_bytes(number)) ^ BYTES as u64;
+        let product = sum.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        Self { hash: product ^ (product >> 29), ..self }
+    }
+
+    #[inline]
+    fn descend(self) -> Result<Self, Error> {
+        Ok(Self { depth: self.depth.descend()?, ..self })
     }
 }
 
 /// Implements the methods for numbers. Their width counts, because it tells the variants of an
 /// untagged enum apart.
 macro_rules! numbers {
-    ($($method:ident($type:ty))*) => {$(
+    ($($method:ident($type:ty) $signed:literal)*) => {$(
         #[inline]
         fn $method(self, value: $type) -> Hashed {
-            Ok(self.with(value.to_le_bytes()).0)
+            Ok(self.with_number(value.to_le_bytes()).hash ^ u64::from(IS_MESSAGE && $signed))
         }
     )*};
 }
 
-impl Serializer for Hasher {
+impl<const IS_MESSAGE: bool> Serializer for Hasher<IS_MESSAGE> {
     type Ok = u64;
     type Error = Error;
-    type SerializeSeq = Unordered;
-    type SerializeMap = Unordered;
+    type SerializeSeq = Unordered<IS_MESSAGE>;
+    type SerializeMap = Unordered<IS_MESSAGE>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
@@ -60,50 +97,65 @@ impl Serializer for Hasher {
     type SerializeStructVariant = Self;
 
     numbers! {
-        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64)
-        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64)
-        serialize_i128(i128) serialize_u128(u128)
+        serialize_i8(i8) true serialize_i16(i16) true serialize_i32(i32) true
+        serialize_i64(i64) true serialize_i128(i128) true
+        serialize_u16(u16) false serialize_u32(u32) false serialize_u64(u64) false
+        serialize_u128(u128) false
     }
 
     fn is_human_readable(&self) -> bool {
         false
     }
 
+    #[inline]
+    fn serialize_u8(self, value: u8) -> Hashed {
+        // Serde passes a `Vec<u8>` one byte at a time. The compiler vectorises a plain sum.
+        Ok(if IS_MESSAGE { self.hash.wrapping_add(value.into()) } else { self.with([value]).hash })
+    }
+
+    #[inline]
     fn serialize_bool(self, value: bool) -> Hashed {
-        self.serialize_u8(value.into())
+        Ok(self.with_number([value.into()]).hash)
     }
 
+    #[inline]
     fn serialize_f32(self, value: f32) -> Hashed {
-        self.with("f32").serialize_f64(value.into())
+        self.with_number(*b"f32").serialize_f64(value.into())
     }
 
+    #[inline]
     fn serialize_f64(self, value: f64) -> Hashed {
         // A conversion between widths may change the bits of a NaN.
         self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
     }
 
+    #[inline]
     fn serialize_char(self, value: char) -> Hashed {
         self.serialize_u32(value.into())
     }
 
+    #[inline]
     fn serialize_str(self, value: &str) -> Hashed {
-        Ok(self.with(value).0)
+        Ok(self.with(value).hash)
     }
 
+    #[inline]
     fn serialize_bytes(self, value: &[u8]) -> Hashed {
-        Ok(self.with(value).0)
+        Ok(self.with(value).hash)
     }
 
+    #[inline]
     fn serialize_none(self) -> Hashed {
-        self.serialize_str("None")
+        Ok(self.with_number(*b"None").hash)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
-        value.serialize(self.with("Some"))
+        value.serialize(self.with_number(*b"Some").descend()?)
     }
 
+    #[inline]
     fn serialize_unit(self) -> Hashed {
-        self.serialize_str("()")
+        Ok(self.with_number(*b"()").hash)
     }
 
     fn serialize_unit_struct(self, name: &str) -> Hashed {
@@ -115,7 +167,7 @@ impl Serializer for Hasher {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &str, value: &T) -> Hashed {
-        value.serialize(self.with(name))
+        value.serialize(self.with(name).descend()?)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -125,31 +177,33 @@ impl Serializer for Hasher {
         variant: &str,
         value: &T,
     ) -> Hashed {
-        value.serialize(self.with(variant))
+        value.serialize(self.with(variant).descend()?)
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered, Error> {
-        Ok(Unordered { before: self, key: 0, sum: 0 })
+    #[inline]
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self::SerializeSeq, Error> {
+        // A sum of bytes has to count the zeros too.
+        Ok(Unordered { before: self.descend()?, key: IS_MESSAGE.into(), sum: 0 })
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Unordered, Error> {
+    fn serialize_map(self, length: Option<usize>) -> Result<Self::SerializeMap, Error> {
         self.serialize_seq(length)
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
-        Ok(self)
+        self.descend()
     }
 
     fn serialize_tuple_struct(self, name: &str, _: usize) -> Result<Self, Error> {
-        Ok(self.with(name))
+        self.with(name).descend()
     }
 
     fn serialize_tuple_variant(self, _: &str, _: u32, name: &str, _: usize) -> Result<Self, Error> {
-        Ok(self.with(name))
+        self.with(name).descend()
     }
 
     fn serialize_struct(self, name: &str, _: usize) -> Result<Self, Error> {
-        Ok(self.with(name))
+        self.with(name).descend()
     }
 
     fn serialize_struct_variant(
@@ -159,55 +213,58 @@ impl Serializer for Hasher {
         name: &str,
         _: usize,
     ) -> Result<Self, Error> {
-        Ok(self.with(name))
+        self.with(name).descend()
     }
 }
 
 /// Implements the traits for compound values whose parts have a fixed order.
 macro_rules! ordered {
-    ($($trait:ident::$method:ident($($name:ty)?))*) => {$(
-        impl ser::$trait for Hasher {
+    ($($trait:ident::$method:ident($($name:ident)?) $mark:ident($value:expr);)*) => {$(
+        impl<const IS_MESSAGE: bool> ser::$trait for Hasher<IS_MESSAGE> {
             type Ok = u64;
             type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(
                 &mut self,
-                $(_: $name,)?
+                $($name: &'static str,)?
                 part: &T,
             ) -> Result<(), Error> {
-                self.0 = part.serialize(*self)?;
+                // A message may skip fields, and its bytes are only added, so each part is marked.
+                let before = if IS_MESSAGE { self.$mark($value) } else { *self };
+                self.hash = part.serialize(before)?;
                 Ok(())
             }
 
             fn end(self) -> Hashed {
-                Ok(self.0)
+                Ok(if IS_MESSAGE { self.with_number([1]).hash } else { self.hash })
             }
         }
     )*};
 }
 
 ordered! {
-    SerializeTuple::serialize_element()
-    SerializeTupleStruct::serialize_field()
-    SerializeTupleVariant::serialize_field()
-    SerializeStruct::serialize_field(&'static str)
-    SerializeStructVariant::serialize_field(&'static str)
+    SerializeTuple::serialize_element() with_number([1]);
+    SerializeTupleStruct::serialize_field() with_number([1]);
+    SerializeTupleVariant::serialize_field() with_number([1]);
+    SerializeStruct::serialize_field(name) with(name);
+    SerializeStructVariant::serialize_field(name) with(name);
 }
 
 /// A sequence or a map. The hashes of its entries are added, so their order has no influence.
-struct Unordered {
-    before: Hasher,
+struct Unordered<const IS_MESSAGE: bool> {
+    before: Hasher<IS_MESSAGE>,
     /// The hash of the key whose value comes next.
     key: u64,
     sum: u64,
 }
 
-impl ser::SerializeSeq for Unordered {
+impl<const IS_MESSAGE: bool> ser::SerializeSeq for Unordered<IS_MESSAGE> {
     type Ok = u64;
     type Error = Error;
 
+    #[inline]
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let hash = value.serialize(Hasher(self.key))?;
+        let hash = value.serialize(Hasher { hash: self.key, ..self.before })?;
         self.sum = self.sum.wrapping_add(hash);
         Ok(())
     }
@@ -217,12 +274,12 @@ impl ser::SerializeSeq for Unordered {
     }
 }
 
-impl ser::SerializeMap for Unordered {
+impl<const IS_MESSAGE: bool> ser::SerializeMap for Unordered<IS_MESSAGE> {
     type Ok = u64;
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.key = fingerprint(key)?;
+        self.key = key.serialize(Hasher { hash: 0, ..self.before })?;
         Ok(())
     }
 

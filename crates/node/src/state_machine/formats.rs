@@ -20,6 +20,7 @@ use super::external::backlog::{read_frame, write_frame};
 use super::external::snapshot::Manifest;
 use super::history::History;
 use super::in_memory::State;
+use super::layout::{self, CommandLayout};
 use super::on_disk::{MARK, NodeEntries, applied_mark, history_of, mark_of};
 use super::snapshot_file::SnapshotFile;
 
@@ -43,6 +44,13 @@ pub fn snapshots() -> Vec<Format> {
             |frame| Ok(read_frame(&mut &frame[..])?),
         )
         .version(Version::Elsewhere),
+        Format::exact(
+            "command_layouts",
+            samples::<Vec<CommandLayout>>,
+            |layouts| Ok(layout::encode(layouts)?),
+            |file| Ok(layout::decode(Path::new("layout"), file)?),
+        )
+        .in_slot(),
         // The mark is the first entry, and has the version after its text.
         Format::by_contents("node_entries", write_entries, read_entries).version(Version::At(23)),
     ]
@@ -101,7 +109,7 @@ fn write_snapshot<T: Clone + Serialize + DeserializeOwned>(
     })
 }
 
-fn read_snapshot<T: DeserializeOwned>(file: &Bytes) -> Outcome<(Lsn, T)> {
+fn read_snapshot<T: Serialize + DeserializeOwned>(file: &Bytes) -> Outcome<(Lsn, T)> {
     in_scratch(|dir| {
         write_private(dir.join("snapshot"), file)?;
         let (checked, state) = SnapshotFile::open(dir, 0)?.load()?.ok_or("it is missing")?;

@@ -77,7 +77,9 @@ impl History {
         self.micros = self.micros.max(head.stamp.micros);
         head.stamp.micros = self.micros;
 
-        if let Some(reply) = WriteReply::of_repeated(&codec.reply, &self.sessions, head.name) {
+        if let Some(reply) =
+            WriteReply::of_repeated(&codec.reply, &self.sessions, head.name, record.lsn)
+        {
             self.skipped.insert(record.end.0);
             if self.skipped.len() > MAX_SKIPPED
                 && let Some(oldest) = self.skipped.pop_first()

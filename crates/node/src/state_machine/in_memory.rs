@@ -13,9 +13,10 @@ use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
 use super::clone_thread::CloneThread;
-use super::encoding::decode_state;
+use super::encoding::decode_stored_state;
 use super::fingerprint::fingerprint;
 use super::history::History;
+use super::layout::LayoutFile;
 use super::snapshot_file::{Checked, SnapshotFile};
 use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
 use super::{CommandCodec, ReplicatedState, StateMachine};
@@ -55,12 +56,14 @@ impl<S: StateMachine> MachineStore<S> {
     /// # Errors
     /// The snapshot cannot be read, or a newer release wrote it.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
+        let layouts = LayoutFile::check(dir, InMemory::<S>::CODEC.layout())?;
         let file = Arc::new(SnapshotFile::open(dir, S::STATE_VERSION)?);
         let (checked, State { machine, history }) = file.load()?.unwrap_or_default();
 
         let kind = InMemory { file, clones: CloneThread::start()?, machine: PhantomData };
         let machine = Arc::new(RwLock::new(machine));
-        Self::new(kind, Current { machine, clone_time: Duration::ZERO }, history, saved(checked))
+        let current = Current { machine, clone_time: Duration::ZERO };
+        Self::new(kind, current, history, saved(checked), layouts)
     }
 
     /// Calls `look` with the current state, which contains committed commands only.
@@ -81,7 +84,8 @@ impl<S: StateMachine> MachineStore<S> {
     pub(super) fn import(from: &Path, dir: &Path, at: Lsn) -> Result<(), StoreError> {
         let file = File::open(from).map_err(|error| DiskError::of_open(from, "opening", &error))?;
         let bytes = file.metadata().map_err(StoreError::other)?.len();
-        let machine: S = decode_state(BufReader::new(file), bytes).map_err(StoreError::other)?;
+        let machine: S = decode_stored_state(BufReader::new(file), bytes, || File::open(from))
+            .map_err(StoreError::other)?;
         SnapshotFile::open(dir, S::STATE_VERSION)?
             .save(at, State { machine, history: History::default() })?;
         Ok(())

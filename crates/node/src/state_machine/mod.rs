@@ -9,12 +9,15 @@ mod codec;
 #[cfg(test)]
 mod codec_tests;
 mod context;
+mod depth;
 mod driven;
 #[cfg(test)]
 mod driven_tests;
 mod encoding;
 pub(crate) mod entry;
 pub(crate) mod external;
+#[cfg(test)]
+mod fidelity_tests;
 mod file_snapshot;
 #[cfg(test)]
 pub(crate) mod file_snapshot_tests;
@@ -26,6 +29,8 @@ mod history;
 mod history_tests;
 mod in_memory;
 pub mod large_map;
+mod layout;
+mod lost_fields;
 mod maintenance;
 mod on_disk;
 #[cfg(test)]
@@ -35,9 +40,9 @@ mod snapshot_file;
 #[cfg(test)]
 mod snapshot_tests;
 mod store;
+mod strict;
 #[cfg(test)]
 mod tests;
-mod unknown_fields;
 pub(crate) mod write;
 
 use std::path::Path;
@@ -61,6 +66,8 @@ pub(crate) use file_snapshot::Listing;
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
 pub(crate) use file_snapshot::copy_files;
 pub(crate) use in_memory::MachineStore;
+pub use layout::CommandLayout;
+pub(crate) use layout::{LayoutMismatch, forget_layouts};
 pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 pub(crate) use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
@@ -97,7 +104,7 @@ pub trait StateMachine:
     Clone + Default + Serialize + DeserializeOwned + Send + Sync + 'static
 {
     /// A change. It is encoded into the log, so later releases of the program must be able to
-    /// decode it: add variants at the end, and never change the existing ones.
+    /// decode it: add variants at the end. A release that reorders fields or variants is refused.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command. A refusal by the application is a reply, too.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
@@ -152,6 +159,10 @@ pub trait ReplicatedState: 'static {
     /// Whether commands may be applied on a writer's thread.
     #[doc(hidden)]
     const MAY_APPLY_INLINE: bool = false;
+
+    /// Whether opening a replica takes a value of the application back to the latest snapshot.
+    #[doc(hidden)]
+    const RESTORES_VALUE: bool = false;
 
     /// Encodes and decodes commands and replies.
     #[doc(hidden)]

@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use super::context::ReplayEnd;
 use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
+use super::layout::LayoutFile;
 use super::maintenance::MaintenanceTracker;
 use super::replies::Replies;
 use super::{CommandEncoding, ReplicatedState};
@@ -150,6 +151,7 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     machine: M,
     dir: PathBuf,
     options: Arc<M::Options>,
+    layouts: LayoutFile,
     live: Mutex<Live>,
     applied: AtomicU64,
     checkpointed: AtomicU64,
@@ -189,6 +191,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// The state cannot be opened or read, or was not created by a node
     /// ([`StoreError::ForeignDatabase`]).
     pub fn open(dir: &Path, options: &Arc<M::Options>) -> Result<Self, StoreError> {
+        let layouts = LayoutFile::check(dir, OnDisk::<M>::CODEC.layout())?;
         make_dir(dir)?;
         SnapshotDir::remove_abandoned(dir)?;
         let is_new = file_snapshot::mark_if_new(dir)?;
@@ -215,10 +218,12 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
 
         let history = history_of(&entries)?;
         history.check_encoding(M::ENCODING)?;
+        layouts.record()?;
         Ok(Self {
             machine,
             dir: dir.to_owned(),
             options: Arc::clone(options),
+            layouts,
             live: Mutex::new(Live {
                 history,
                 is_history_ahead: false,
@@ -473,7 +478,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         let dir = SnapshotDir::create(&self.dir)?;
         // ORDER: the copy is closed before its files are listed.
         let at = self.maintenance.run(|| self.write_copy(dir.path()))?;
-        dir.into_files(at)
+        Ok(self.layouts.add_to(dir.into_files(at)?))
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {

@@ -53,13 +53,23 @@ impl<R> WriteReply<R> {
         codec: &MessageCodec<R>,
         sessions: &Sessions<Vec<u8>>,
         name: Option<WriteName>,
+        at: Lsn,
     ) -> Option<Self> {
-        match sessions.find(name?) {
+        let name = name?;
+        match sessions.find(name) {
+            Known::New if sessions.has_expired(name.session, at) => Some(Self::SessionEnded),
             Known::New => None,
             Known::Forgotten => Some(Self::Forgotten),
             Known::SessionEnded { .. } => Some(Self::SessionEnded),
-            // An earlier release may have written a reply that this one cannot read.
-            Known::Decided(reply) => Some(codec.decode(reply).map_or(Self::Forgotten, Self::Reply)),
+            Known::Decided(bytes) => {
+                // An earlier release may have written a reply that this one cannot read. And no
+                // bytes stand for a reply that could not be encoded, unless they are its encoding.
+                let is_genuine = |reply: &R| {
+                    !bytes.is_empty() || codec.encode(reply).is_ok_and(|it| it == *bytes)
+                };
+                let reply = codec.decode(bytes).ok().filter(is_genuine);
+                Some(reply.map_or(Self::Forgotten, Self::Reply))
+            }
         }
     }
 }
@@ -102,7 +112,8 @@ impl<R> Replies<R> {
     ) -> Result<(ReplyTicket<R>, Vec<u8>), super::codec::MessageError> {
         let ticket = self.reserve(None);
         let codec = const { super::CommandCodec::<C, ()>::new(super::CommandEncoding::Postcard) };
-        let record = super::entry::encode_checked(&codec, &ticket.head(name, stamp), command)?;
+        codec.command.decode(command)?;
+        let record = super::entry::encode(codec.encoding, &ticket.head(name, stamp), command)?;
         Ok((ticket, record))
     }
 

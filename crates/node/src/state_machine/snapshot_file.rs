@@ -32,7 +32,7 @@ use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::encoding::{
-    Original, StateError, decode_earlier_state, decode_state, encode_state, longest_string,
+    Original, StateError, decode_earlier_state, decode_stored_state, encode_state, longest_string,
 };
 use super::file_snapshot::SnapshotDir;
 
@@ -82,14 +82,17 @@ impl SnapshotFile {
     }
 
     /// Decodes the state; `None` if no snapshot was written yet.
-    pub(super) fn load<T: DeserializeOwned>(&self) -> Result<Option<(Checked, T)>, StoreError> {
+    pub(super) fn load<T: Serialize + DeserializeOwned>(
+        &self,
+    ) -> Result<Option<(Checked, T)>, StoreError> {
         let Some(path) = self.existing()? else { return Ok(None) };
 
         let decode = |body: &mut BufReader<Contents>, max_string_bytes, found_version| {
             if found_version < self.state_version {
                 decode_earlier_state(body, max_string_bytes)
             } else {
-                decode_state(body, max_string_bytes)
+                let reopen = || Ok(Reader::open(&path).map_err(io::Error::other)?.contents);
+                decode_stored_state(body, max_string_bytes, reopen)
             }
         };
         match read_state(&path, self.state_version, decode)? {

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use super::codec::CommandCodec;
 use super::context::ReplayEnd;
 use super::history::History;
+use super::layout::LayoutFile;
 use super::maintenance::MaintenanceTracker;
 use super::replies::Replies;
 
@@ -108,6 +109,7 @@ pub struct SnapshotStore<K: MachineKind> {
     pub(super) live: Arc<RwLock<Live<K::Value>>>,
     pub(super) kind: K,
     pub(super) failure: StickyError,
+    layouts: LayoutFile,
     latest: Latest,
     /// Held while the snapshot is replaced.
     saving: Mutex<()>,
@@ -143,8 +145,10 @@ impl<K: MachineKind> SnapshotStore<K> {
         value: K::Value,
         history: History,
         saved: Saved,
+        layouts: LayoutFile,
     ) -> Result<Self, StoreError> {
         history.check_encoding(K::CODEC.encoding)?;
+        layouts.record()?;
 
         let progress = Progress { history, applied: saved.at };
         let latest = Latest::default();
@@ -154,6 +158,7 @@ impl<K: MachineKind> SnapshotStore<K> {
             live: Arc::new(RwLock::new(Live { value, progress })),
             kind,
             failure: StickyError::default(),
+            layouts,
             latest,
             saving: Mutex::default(),
             replay_end: ReplayEnd::default(),
@@ -244,13 +249,13 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         self.failure.check()?;
         if let Some(snapshot) = self.kind.share()? {
-            return Ok(snapshot);
+            return Ok(self.layouts.add_to(snapshot));
         }
 
         // The live state is sound, whatever has happened to its snapshot.
         self.save_unless(|| false)?;
         let snapshot = self.kind.share()?;
-        snapshot.ok_or_else(|| {
+        snapshot.map(|snapshot| self.layouts.add_to(snapshot)).ok_or_else(|| {
             StoreError::other("a snapshot was lost or corrupt as soon as it was written")
         })
     }

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use outrigger_replica::{PendingCommit, ReadLevel, ReadToken, ReplicaError, SyncLevel};
+use outrigger_replica::{ReadLevel, ReadToken, ReplicaError, SyncLevel};
 use outrigger_wal::Epoch;
 use tokio::time::{Instant, timeout_at};
 
-use super::appender::{AppendError, Appended, CommandAppender};
+use super::appender::{AppendError, Appended, CommandAppender, Unapplied};
+use super::depth::drop_deep;
 use super::entry::{self, Head, Stamp};
 use super::{ReplicatedState, ReplyId, WriteName, WriteReply};
+use crate::overload::{Limit, Permit};
 use crate::parts::PART_BYTES;
 
 /// Why a write was not answered.
@@ -61,7 +63,8 @@ pub enum WriteError {
          begin a new session"
     )]
     SessionEnded,
-    /// The command cannot be encoded, or the primary cannot decode it. Nothing was written, and
+    /// The command would not reach `apply` as it was written: the encoding would alter it, it is
+    /// nested too deeply, or the primary cannot decode it. Nothing was written, and
     /// repeating the write does not help. `serde_json::Value`, untagged enums, and flattened or
     /// skipped fields need [`CommandEncoding::Cbor`](crate::CommandEncoding::Cbor).
     #[error("the command cannot be encoded and decoded again: {reason}")]
@@ -91,7 +94,7 @@ pub enum WriteError {
         /// The largest size that is allowed: `max_command_bytes`.
         limit: usize,
     },
-    /// Too many writes are waiting, on this node or on the primary. Nothing was written, and the
+    /// Too many writes or bytes are waiting, on this node or on the primary. Nothing was written, and the
     /// write can be repeated after a pause.
     #[error("nothing was written: too many writes are waiting already")]
     Overloaded,
@@ -136,20 +139,28 @@ impl Deref for EncodedCommand {
     }
 }
 
-pub(crate) fn encode_command<S: ReplicatedState>(
-    command: &S::Command,
+/// Admits a write under `writes`, and encodes its command, which may have `limit` bytes.
+pub(crate) fn admit_command<S: ReplicatedState>(
+    command: S::Command,
     limit: usize,
-) -> Result<EncodedCommand, WriteError> {
-    let encoded = S::CODEC
-        .command
-        .encode(command)
-        .map_err(|error| WriteError::InvalidCommand { reason: S::CODEC.explain(&error) })?;
+    writes: &Arc<Limit>,
+) -> Result<(EncodedCommand, Arc<Permit>), WriteError> {
+    let permit = writes.admit().ok_or(WriteError::Overloaded)?;
+    let encoded = match S::CODEC.command.encode(&command) {
+        Ok(encoded) => encoded,
+        Err(error) => {
+            drop_deep(Box::new(command));
+            return Err(WriteError::InvalidCommand { reason: S::CODEC.explain(&error) });
+        }
+    };
 
-    match encoded.len() {
-        bytes if bytes > limit => Err(WriteError::TooLarge { bytes, limit }),
-        bytes if bytes > PART_BYTES => Ok(EncodedCommand::Shared(encoded.into())),
-        _ => Ok(EncodedCommand::Owned(encoded)),
-    }
+    let bytes = encoded.len();
+    let encoded = match bytes {
+        _ if bytes > limit => return Err(WriteError::TooLarge { bytes, limit }),
+        _ if bytes > PART_BYTES => EncodedCommand::Shared(encoded.into()),
+        _ => EncodedCommand::Owned(encoded),
+    };
+    Ok((encoded, permit.with_bytes(bytes)))
 }
 
 /// Result of one attempt to write.
@@ -200,8 +211,38 @@ impl<R> From<AppendError> for Attempt<R> {
 pub(crate) struct Write<'a> {
     pub(crate) command: &'a EncodedCommand,
     pub(crate) name: Option<WriteName>,
-    /// The id under which the node that has forwarded it waits for the reply too.
-    pub(crate) forwarded: Option<ReplyId>,
+    pub(crate) origin: Origin,
+    pub(crate) permit: &'a Arc<Permit>,
+}
+
+/// Which node has encoded a command.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    Own,
+    /// Another one, which may wait for the reply under this id too.
+    Forwarded(Option<ReplyId>),
+}
+
+impl Origin {
+    /// Returns the record of a command. One from another node may be of another release, so it is
+    /// decoded first. In the log, a command that cannot be decoded would stop every replica.
+    fn record<S: ReplicatedState>(
+        self,
+        head: &Head,
+        command: &[u8],
+    ) -> Result<Vec<u8>, Attempt<S::Reply>> {
+        if let Self::Forwarded(_) = self
+            && let Err(error) = S::CODEC.command.decode(command)
+        {
+            return Err(Attempt::InvalidCommand(format!(
+                "the primary cannot decode it: {error}; if the command is new, upgrade the primary \
+                 first"
+            )));
+        }
+
+        let record = entry::encode(S::CODEC.encoding, head, command);
+        record.map_err(|error| Attempt::InvalidCommand(error.to_string()))
+    }
 }
 
 /// Which thread syncs and applies a write.
@@ -224,40 +265,48 @@ pub(crate) async fn write<S: ReplicatedState>(
     store: &S::Store,
     epoch: Epoch,
     time: SystemTime,
-    Write { command, name, forwarded }: Write<'_>,
+    write: Write<'_>,
     Wait { level, deadline, execution }: Wait,
 ) -> Attempt<S::Reply> {
+    let Write { command, name, origin, permit } = write;
     let stamp = Stamp::new(epoch.number, time);
-    let ticket = S::replies(store).reserve(forwarded);
+    let ticket = S::replies(store).reserve(match origin {
+        Origin::Own => None,
+        Origin::Forwarded(id) => id,
+    });
     let head = ticket.head(name, stamp);
     let replica = &appender.replica;
 
     // The waits are boxed, because they would otherwise enlarge the future of every write.
-    let pending = if appender.needs_parts(command) {
-        match Box::pin(append_large::<S>(appender, epoch, head, command, deadline)).await {
-            Ok(pending) => pending,
+    let needs_parts = appender.needs_parts(command);
+    let mut unapplied = if needs_parts {
+        match Box::pin(append_large::<S>(appender, epoch, head, write, deadline)).await {
+            Ok(unapplied) => unapplied,
             Err(attempt) => return attempt,
         }
     } else {
-        let record = match entry::encode_checked(&S::CODEC, &head, command) {
+        let record = match origin.record::<S>(&head, command) {
             Ok(record) => record,
-            Err(error) => return Attempt::InvalidCommand(S::CODEC.explain(&error)),
+            Err(attempt) => return attempt,
         };
-        let appended = match appender.append(epoch, record) {
+        let appended = match appender.append(epoch, record, Arc::clone(permit)) {
             Appended::Now(appended) => appended,
             Appended::Later(queued) => match Box::pin(timeout_at(deadline, queued)).await {
                 Ok(Ok(appended)) => appended,
                 _ => return Attempt::InDoubt("it still waits behind a large command".to_owned()),
             },
         };
-        match (appended, execution) {
-            (Ok(pending), Execution::Inline) if S::MAY_APPLY_INLINE => pending.inline(),
-            (Ok(pending), Execution::Inline | Execution::Background) => pending,
-            (Err(error), _) => return error.into(),
+        match appended {
+            Ok(unapplied) => unapplied,
+            Err(error) => return error.into(),
         }
     };
 
-    let pending = pending.with_level(level);
+    let pending = unapplied.commit.clone().with_level(level);
+    let pending = match execution {
+        Execution::Inline if S::MAY_APPLY_INLINE && !needs_parts => pending.inline(),
+        Execution::Inline | Execution::Background => pending,
+    };
     let applied = async {
         if level > SyncLevel::Durable && !pending.committed().await.is_committed() {
             return Err(ReplicaError::NotPrimary);
@@ -268,7 +317,12 @@ pub(crate) async fn write<S: ReplicatedState>(
     let token = pending.token();
 
     // A primary that is cut off from the others waits until it can reach them again.
-    match timeout_at(deadline, applied).await {
+    let outcome = timeout_at(deadline, applied).await;
+    if outcome.is_ok() {
+        unapplied.settle();
+    }
+
+    match outcome {
         Ok(Ok(())) => {}
         // A write with a name can be repeated at once, which is sooner than its outcome is known.
         Ok(Err(ReplicaError::NotPrimary)) if name.is_none() => {
@@ -302,16 +356,17 @@ async fn append_large<S: ReplicatedState>(
     appender: &Arc<CommandAppender>,
     epoch: Epoch,
     head: Head,
-    command: &EncodedCommand,
+    Write { command, origin, permit: write_permit, .. }: Write<'_>,
     deadline: Instant,
-) -> Result<PendingCommit, Attempt<S::Reply>> {
+) -> Result<Unapplied, Attempt<S::Reply>> {
     let own_appender = Arc::clone(appender);
     let command = command.to_bytes();
+    let write_permit = Arc::clone(write_permit);
 
     let append = move |permit| {
-        let record = entry::encode_checked(&S::CODEC, &head, &command)
-            .map_err(|error| Attempt::InvalidCommand(S::CODEC.explain(&error)))?;
-        Ok(own_appender.append_in_parts(permit, epoch, &record, deadline.into_std())?)
+        let record = origin.record::<S>(&head, &command)?;
+        let commit = own_appender.append_in_parts(permit, epoch, &record, deadline.into_std())?;
+        Ok(Unapplied::new(commit, write_permit))
     };
     appender.with_permit(deadline, append).await?
 }

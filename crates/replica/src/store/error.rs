@@ -36,10 +36,7 @@ pub enum StoreError {
         cause: String,
     },
     /// The store's disk is full. No data is lost, and the same call succeeds once there is space.
-    #[error(
-        "{path}: {operation} failed because the disk is full ({cause}); free some space and \
-         the store continues"
-    )]
+    #[error("{path}: {operation} failed because the disk is full ({cause}); free some space")]
     DiskFull {
         /// Directory of the store.
         path: PathBuf,

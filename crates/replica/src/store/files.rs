@@ -139,6 +139,15 @@ impl Snapshot {
         Self { is_revoked: Box::new(move || earlier() || is_revoked()), ..self }
     }
 
+    /// Adds a file, before the first one that has a greater name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_file(self, file: StoreFile) -> Self {
+        let mut files: Vec<_> = self.files.collect();
+        files.insert(files.partition_point(|other| other.name < file.name), file);
+        Self { files: files.into_iter(), ..self }
+    }
+
     /// Checks that each file exists and has a valid name.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         for file in self.files() {

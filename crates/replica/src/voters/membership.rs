@@ -57,8 +57,8 @@ pub enum MemberKind {
 /// Decides the next step to make a node a member. Without `added`, only a node that replaces a
 /// member, or is one, is accepted. The primary gives a learner its vote when it joins the set.
 ///
-/// `setting` is the `min_in_sync` that the administrator has chosen, if any. Without one, a witness
-/// lets a pair go on without its mirror, since that is what a witness is for.
+/// `setting` is the `min_in_sync` that the administrator has chosen, if any. It is recorded when a
+/// witness is added.
 pub fn admit_member(
     value: &RegisterValue,
     node: &NodeIdentity,
@@ -138,6 +138,7 @@ pub fn admit_member(
         (Some(kind), Some(own)) => {
             own.addresses = addresses;
             own.kind = kind;
+            own.excluded = false;
             own.command_version = node.command_version;
         }
         (Some(kind), None) => new.replicas.push(ReplicaInfo {
@@ -149,7 +150,7 @@ pub fn admit_member(
             durable: DurableMark::NONE,
             command_version: node.command_version,
         }),
-        (None, _) if added.is_some() => new.min_in_sync = setting.unwrap_or(MinInSync::One),
+        (None, _) if added.is_some() => new.min_in_sync = setting.unwrap_or(config.min_in_sync),
         (None, _) => {}
     }
 
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_lets_a_pair_shrink_unless_the_administrator_has_chosen_otherwise() {
+    fn a_witness_lets_a_pair_shrink_only_if_the_administrator_has_chosen_that() {
         let witness = node("d", 9, 99);
         let min_in_sync = |setting| {
             let mut value = group();
@@ -392,8 +393,8 @@ mod tests {
             let add = |value: &_| admit_member(value, &witness, Some(MemberKind::Witness), setting);
             carry_out(value, 2, add).unwrap().config.min_in_sync
         };
-        assert_eq!(min_in_sync(None), MinInSync::One);
-        assert_eq!(min_in_sync(Some(MinInSync::Two)), MinInSync::Two);
+        assert_eq!(min_in_sync(None), MinInSync::Two);
+        assert_eq!(min_in_sync(Some(MinInSync::One)), MinInSync::One);
     }
 
     #[test]

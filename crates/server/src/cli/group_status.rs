@@ -41,6 +41,10 @@ pub(super) fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Err
         page.remark("notes", format!("the id of this group is {group}"));
         page.remark("notes", format!("its `min_in_sync` is {}", state.newest.min_in_sync));
     }
+    if let Some(count) = state.newest.can_lose {
+        let nodes = if count == 1 { "node" } else { "nodes" };
+        page.remark("notes", format!("it can lose {count} more {nodes} and still commit"));
+    }
     for node in state.reports() {
         if let Some(reason) = &node.not_compared {
             page.remark("notes", format!("{}: {reason}", node.address));

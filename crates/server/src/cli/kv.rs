@@ -122,11 +122,14 @@ enum Verb {
     /// Serve rows over HTTP to the applications of this host, and follow failovers for them
     ///
     /// The requests are GET, PUT and DELETE of `/row?key=K`, and GET of `/rows?from=K&limit=N`.
-    /// Whoever can connect has the rights of your certificate.
+    /// It admits only your user and root, who get the rights of your certificate.
     Serve {
         /// A loopback address, or the path of a Unix socket, which must contain a slash
         #[arg(long, value_name = "HOST:PORT|PATH")]
         listen: String,
+        /// Admit every user of this host at a loopback address
+        #[arg(long)]
+        all_users: bool,
     },
 }
 
@@ -169,7 +172,7 @@ impl Verb {
             Self::Put { key, .. } => Some(format!("write the row {key:?}")),
             Self::Delete { key, .. } => Some(format!("delete the row {key:?}")),
             Self::Load { file, .. } => Some(format!("store the rows of {}", file.display())),
-            Self::Serve { listen } => Some(format!("accept reads and writes at {listen}")),
+            Self::Serve { listen, .. } => Some(format!("accept reads and writes at {listen}")),
             Self::Get { .. } | Self::Scan { .. } | Self::Count => None,
         }
     }
@@ -206,8 +209,9 @@ impl Kv {
             Verb::Scan { from, limit } => {
                 runtime.block_on(scan(&client, from.into(), limit.unwrap_or(u64::MAX), json))
             }
-            Verb::Serve { listen } => {
-                runtime.block_on(gateway::serve(&listen, &client, time_limit))
+            Verb::Serve { listen, all_users } => {
+                let users = if all_users { gateway::Users::All } else { gateway::Users::Own };
+                runtime.block_on(gateway::serve(&listen, users, &client, time_limit))
             }
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
                 let on_malformed =

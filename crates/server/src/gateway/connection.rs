@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::listener::Stream;
 use super::operation::Operation;
 use super::pool::Pool;
-use super::reply::Reply;
+use super::reply::{Reply, closing_answer};
 use crate::host_names::HostNames;
 
 /// Leaves room for the longest URL that hyper accepts, which has 64 KiB.
@@ -104,7 +104,10 @@ async fn serve(stream: Box<dyn Stream>, gateway: Arc<Gateway>, phase: watch::Sen
     };
 
     if is_overdue {
-        let answer = timeout_answer(gateway.time_limit);
+        let limit = gateway.time_limit;
+        let reason = format!("the request did not arrive within {limit:?}, and has no effect");
+        let answer = closing_answer("408 Request Timeout", &reason);
+
         // A write that has to wait would land in the middle of an earlier answer that is unread.
         tokio::select! {
             biased;
@@ -168,15 +171,6 @@ async fn overdue(mut phase: watch::Receiver<Phase>, limit: Duration) {
             _ => {}
         }
     }
-}
-
-fn timeout_answer(limit: Duration) -> String {
-    let body = format!("the request did not arrive within {limit:?}, and has no effect\n");
-    format!(
-        "HTTP/1.1 408 Request Timeout\r\nconnection: close\r\ncontent-type: text/plain\r\n\
-         content-length: {}\r\n\r\n{body}",
-        body.len()
-    )
 }
 
 /// Notes when the first byte of a request arrives.

@@ -1,12 +1,14 @@
 //! The gateway's socket. Whoever connects gets the rights of the certificate, so it is never open
-//! to other hosts.
+//! to other hosts, and to other users only on request.
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
+use std::task::{Context, Poll};
 
+use outrigger_net::check_same_user;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, lookup_host};
 
 /// Connections beyond the gateway's limit wait here, and the kernel may reset any further ones.
 const BACKLOG: i32 = 4096;
@@ -16,9 +18,29 @@ pub(super) enum Listener {
     Unix(UnixListener),
 }
 
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
+    fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>>;
+}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl Stream for TcpStream {
+    fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_read_ready(context)
+    }
+}
+
+impl Stream for UnixStream {
+    fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_read_ready(context)
+    }
+}
+
+/// Who may use the gateway at a loopback address. The mode of a Unix socket decides for that.
+#[derive(Clone, Copy)]
+pub(crate) enum Users {
+    /// The gateway's user and root.
+    Own,
+    All,
+}
 
 impl Listener {
     /// Also returns the address, with the port that the system has chosen for port 0.
@@ -43,14 +65,22 @@ impl Listener {
         Ok((Self::Tcp(listener), bound))
     }
 
-    pub(super) async fn accept(&self) -> io::Result<Box<dyn Stream>> {
+    /// Returns the next connection, and whether it is of one of these users.
+    pub(super) async fn accept(
+        &self,
+        users: Users,
+    ) -> io::Result<(Box<dyn Stream>, io::Result<()>)> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                Ok(Box::new(stream))
+                let admission = match users {
+                    Users::Own => check_same_user(&stream),
+                    Users::All => Ok(()),
+                };
+                Ok((Box::new(stream), admission))
             }
-            Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+            Self::Unix(listener) => Ok((Box::new(listener.accept().await?.0), Ok(()))),
         }
     }
 }

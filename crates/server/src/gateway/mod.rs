@@ -7,6 +7,7 @@
 mod connection;
 mod contact;
 mod listener;
+mod lobby;
 mod operation;
 mod pool;
 mod query;
@@ -22,6 +23,8 @@ use tokio::time::sleep;
 
 use self::connection::{Connection, Gateway};
 use self::listener::Listener;
+pub(crate) use self::listener::Users;
+use self::lobby::Lobby;
 use self::pool::Pool;
 use crate::host_names::HostNames;
 use crate::output::announce;
@@ -38,6 +41,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// client of the pool.
 pub(crate) async fn serve(
     address: &str,
+    users: Users,
     client: &Client,
     time_limit: Duration,
 ) -> Result<Verdict, Error> {
@@ -57,7 +61,7 @@ pub(crate) async fn serve(
 
     let mut open = Vec::new();
     tokio::select! {
-        () = accept(listener, &gateway, &mut open) => {}
+        () = accept(listener, users, &gateway, &mut open) => {}
         _ = signals.next() => {}
         refusal = contact::watch(client) => return Err(Error::refused(refusal)),
     }
@@ -70,24 +74,35 @@ pub(crate) async fn serve(
     Ok(Verdict::Good)
 }
 
-async fn accept(listener: Listener, gateway: &Arc<Gateway>, open: &mut Vec<Connection>) {
+async fn accept(
+    listener: Listener,
+    users: Users,
+    gateway: &Arc<Gateway>,
+    open: &mut Vec<Connection>,
+) {
+    let mut lobby = Lobby::new();
+    let mut next = None;
     loop {
-        let Ok(stream) = listener.accept().await else {
-            sleep(PAUSE).await;
-            continue;
-        };
-
-        while !make_room(open) {
-            gateway.keeps_connections.store(false, Ordering::Relaxed);
-            sleep(PAUSE).await;
+        if let Some(stream) = next.take_if(|_| make_room(open)) {
+            open.push(Connection::start(stream, Arc::clone(gateway)));
         }
-        gateway.keeps_connections.store(true, Ordering::Relaxed);
-        open.push(Connection::start(stream, Arc::clone(gateway)));
+        gateway.keeps_connections.store(next.is_none(), Ordering::Relaxed);
+
+        let has_room = lobby.has_room();
+        tokio::select! {
+            biased;
+            stream = lobby.next(), if next.is_none() => next = Some(stream),
+            accepted = listener.accept(users), if has_room => match accepted {
+                Ok((stream, admission)) => lobby.add(stream, admission),
+                Err(_) => sleep(PAUSE).await,
+            },
+            () = sleep(PAUSE), if next.is_some() || !has_room => {}
+        }
     }
 }
 
-/// Returns whether another connection fits. Silent clients lock nobody out, but a request that
-/// waits for a failover keeps its connection.
+/// Returns whether another connection fits. Idle clients lock nobody out, but a request that waits
+/// for a failover keeps its connection.
 fn make_room(open: &mut Vec<Connection>) -> bool {
     open.retain(Connection::is_open);
     if open.len() < MAX_CONNECTIONS {

@@ -56,6 +56,15 @@ impl Reply {
     }
 }
 
+/// Returns a whole response that closes its connection, for one that hyper does not serve.
+pub(super) fn closing_answer(status: &str, reason: &str) -> String {
+    format!(
+        "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: text/plain\r\n\
+         content-length: {}\r\n\r\n{reason}\n",
+        reason.len() + 1
+    )
+}
+
 impl From<ClientError> for Reply {
     fn from(error: ClientError) -> Self {
         let status = match error {

@@ -143,6 +143,10 @@ impl ExternalStateMachine for CounterFile {
         fs::write(dir.join("total"), total.to_le_bytes()).map_err(StoreError::other)
     }
 
+    fn verify(&self, dir: &Path) -> Result<(), StoreError> {
+        decode(&fs::read(dir.join("total")).map_err(StoreError::other)?).map(drop)
+    }
+
     fn restore(&self, dir: &Path) -> Result<(), StoreError> {
         std::thread::sleep(Self::RESTORE_TIME);
         self.set(decode(&fs::read(dir.join("total")).map_err(StoreError::other)?)?)

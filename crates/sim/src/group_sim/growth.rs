@@ -4,9 +4,9 @@
 //! new node or its primary is often killed right after a step of the join. In addition, either one
 //! new node dies for good, or the administrator removes nodes, which go on running with their
 //! files. No run has both, because a removal may legitimately leave a group that cannot survive the
-//! loss of a node.
+//! loss of a node. In the end, the nodes may be [replaced](super::turnover) one at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_net::ConfigVersion;
@@ -14,6 +14,7 @@ use outrigger_replica::internals::voters::{Acceptor, MemberKind, RegisterValue};
 use outrigger_wal::Lsn;
 
 use super::members::MemberChange;
+use super::turnover::REPLACEMENTS;
 use super::{GroupPlan, GroupSim, NodesPlan, first_address};
 use crate::rng::Rng;
 use crate::world::{CLUSTER, Faults, Outcome, config_order, instance};
@@ -40,6 +41,12 @@ pub(super) struct Growth {
     joiners: BTreeMap<usize, Joiner>,
     /// The removed nodes, each with the ordering key of a recorded value that no longer lists it.
     removed: BTreeMap<usize, (u64, ConfigVersion)>,
+    /// The seeds of the nodes that have replaced others.
+    pub(super) later_seeds: BTreeMap<usize, Vec<String>>,
+    /// The nodes that were stopped for good, without a word to the group.
+    pub(super) departed: BTreeSet<usize>,
+    /// No value may have fewer voters than this, once the nodes are being replaced.
+    pub(super) fewest_voters: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -73,7 +80,7 @@ impl GroupPlan {
 
         let nodes = NodesPlan {
             initial_members: FIRST_NODES,
-            spares: MAX_LATER_NODES + EMPTIED_NODES,
+            spares: MAX_LATER_NODES + EMPTIED_NODES + REPLACEMENTS,
             change_per_mille: 0,
             damage_per_mille: 0,
             loss_per_mille: 0,
@@ -114,6 +121,9 @@ pub(crate) fn run_growth(plan: GroupPlan) -> Outcome {
     world.converge();
     if has_split && world.violation.is_none() {
         world.survive_split();
+    } else {
+        world.start_clients();
+        world.replace_nodes();
     }
     world.finish()
 }
@@ -135,6 +145,11 @@ impl GroupSim {
     pub(super) fn check_joins(&mut self, value: &RegisterValue) {
         if self.shards[0].generation != CLUSTER {
             return;
+        }
+
+        let is_new = config_order(&value.config) > config_order(&self.shards[0].config);
+        if is_new && value.voters.len() < self.control.growth.fewest_voters {
+            self.record_violation("a replacement has lowered the number of voters");
         }
 
         let mut removed = self.control.growth.removed.iter();
@@ -186,8 +201,10 @@ impl GroupSim {
             ..Growth::default()
         };
 
-        // With this setting, the administrator has chosen that a pair waits for its dead mirror.
-        self.control.plan.min_in_sync.take_if(|count| *count == 2 && !has_removals);
+        // Without this setting, a pair waits for its dead mirror.
+        if !has_removals {
+            self.control.plan.min_in_sync = Some(1);
+        }
 
         self.control.nodes[0].join = Some(MemberKind::Replica);
         for node in 1..FIRST_NODES {
@@ -397,7 +414,7 @@ impl GroupSim {
     }
 
     /// Returns the recorded configuration with its voters, unless all of them hold a newer value.
-    fn recorded_value(&self) -> Option<&RegisterValue> {
+    pub(super) fn recorded_value(&self) -> Option<&RegisterValue> {
         let votes = self.present_nodes().filter_map(|node| self.latest_vote(node));
         votes.map(Acceptor::accepted).find(|value| value.config == self.shards[0].config)
     }

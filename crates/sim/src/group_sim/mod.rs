@@ -19,11 +19,11 @@ mod process;
 mod questions;
 mod rollback;
 mod slow_stores;
+mod turnover;
 
 use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
-use outrigger_node::StateMismatch;
 use outrigger_node::internals::node_core::{Input, NodeCore, Request, set_group_times};
 use outrigger_replica::internals::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
 use outrigger_replica::internals::{ConfigError, Event, ReplicaCore};
@@ -413,12 +413,12 @@ impl GroupSim {
         }
 
         let status = core.status();
-        let replicas = self.shards[0].config.replicas.iter();
+        let replicas = self.shards[0].config.replicas.iter().filter(|replica| !replica.excluded);
         let replicas = replicas.filter_map(|replica| self.node_of(replica.instance));
         let lowest_version = replicas.map(|it| self.control.nodes[it].command_version).min();
 
-        let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
-        let is_well = (status.readiness.is_ready() || is_outvoted)
+        let differs = status.state_mismatch.is_some();
+        let is_well = (status.readiness.is_ready() != differs)
             && (status.command_version == lowest_version || !self.control.plan.has_upgrades)
             && status.waiting.is_none()
             && status.stale.is_none()

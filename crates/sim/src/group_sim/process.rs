@@ -306,7 +306,10 @@ impl GroupSim {
         let nodes = &self.control.nodes;
         let join = nodes[node].join.map(|kind| JoinOptions { kind, group: None });
         let peers = match join {
-            Some(_) => (0..self.control.growth.seeds).map(first_address).collect(),
+            Some(_) => match self.control.growth.later_seeds.get(&node) {
+                Some(seeds) => seeds.clone(),
+                None => (0..self.control.growth.seeds).map(first_address).collect(),
+            },
             None => self.present_nodes().map(|peer| nodes[peer].address.clone()).collect(),
         };
         let terms = BootstrapTerms {
@@ -325,6 +328,7 @@ impl GroupSim {
             replica_group: None,
             terms,
             command_version: nodes[node].command_version,
+            layout: None,
             waits_for_apply: false,
             init: false,
             join,

@@ -225,3 +225,26 @@ async fn a_load_that_is_repeated_with_its_id_adds_only_the_missing_batches() {
     let printed = cluster.run(&["query", query, "--combine", combine]).await.unwrap();
     assert_eq!(printed, "sum(n),max(alt)\n1458,9078");
 }
+
+#[tokio::test]
+async fn with_tls_only_a_client_with_a_certificate_gets_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = Some(dir.path().join("tls"));
+    let spec = ClusterSpec { hosts: 2, segments_per_host: 1, tls, ..spec(Demo::SETTINGS) };
+    let mut cluster = Cluster::plan(spec).unwrap();
+    cluster.create(&["init"]).await.unwrap();
+
+    let certificate = dir.path().join("tls/operator-admin");
+    let locator = Locator::new(&cluster.coordinators, Some(&certificate)).unwrap();
+    let locator = locator.with_timeout(TIMEOUT);
+    let warehouse = Warehouse::connect(&locator).await.unwrap();
+    let answer = warehouse.run(ShardId(0), "SELECT 'private'").await.unwrap();
+    assert_eq!(answer["rows"][0][0], "private");
+
+    let primary = locator.primary(ShardId(0)).await.unwrap();
+    let mut stranger = locator.connect(&primary.addresses).await.unwrap();
+    stranger.write_all(b"SELECT 'private'\n").await.unwrap();
+    let mut answer = Vec::new();
+    stranger.read_to_end(&mut answer).await.ok();
+    assert!(!String::from_utf8_lossy(&answer).contains("private"));
+}

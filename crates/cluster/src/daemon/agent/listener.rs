@@ -161,6 +161,7 @@ impl AgentListener {
         let settings = TransportConfig::default()
             .with_send_window_bytes(SEND_WINDOW_BYTES)
             .with_max_clients(MAX_CONNECTIONS)
+            .with_plaintext(config.plaintext)
             .with_tls(certificates.tls().cloned());
 
         let ports = ReservedPorts::reserve(addresses)?;

@@ -39,7 +39,7 @@ use outrigger_net::internals::rpc::{Reply, RpcClient};
 use outrigger_node::internals::{
     build_runtime, check_exposure, check_release, create_dir, record_release,
 };
-use outrigger_node::{Certificates, Error, ProcessKind};
+use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind};
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_wal::internals::disk::DirLock;
 use tokio::runtime::Runtime;
@@ -117,7 +117,7 @@ pub fn run_agent(
 /// Creates the agent's directory if necessary, and keeps other agents out of it.
 fn lock_directory(dir: &Path) -> Result<DirLock, Error> {
     create_dir(dir)?;
-    warn_if_exposed(dir);
+    check_protected(dir)?;
 
     // A newer release may have used the directory since the first check, which had no lock.
     let lock = DirLock::acquire(dir)?;
@@ -125,15 +125,20 @@ fn lock_directory(dir: &Path) -> Result<DirLock, Error> {
     Ok(lock)
 }
 
-/// Warns if another user could replace the agent's directory, and so forge its PID files and its
-/// orders. It is only a warning, because the volumes of containers are often writable by everybody.
-fn warn_if_exposed(dir: &Path) {
-    let resolution = std::path::absolute(dir).and_then(|dir| instance_program::resolve(&dir));
-    if let Ok(Resolution::Exposed(exposure)) = resolution {
-        tracing::warn!(
-            "another user could replace the agent's directory, and so control its instances: \
-             {exposure}"
-        );
+/// Refuses a directory in which another user could forge the agent's PID files and its orders, or
+/// which that user could replace.
+fn check_protected(dir: &Path) -> Result<(), Error> {
+    let resolution =
+        std::path::absolute(dir).and_then(|dir| instance_program::resolve_directory(&dir));
+    match resolution.map_err(|cause| Error::file("cannot be examined", dir, cause))? {
+        Resolution::Protected(_) => Ok(()),
+        Resolution::Exposed(exposure) => Err(Error::path(
+            dir,
+            format_args!("another user could control the agent's instances, because {exposure}"),
+            "let only the agent's user and root write there, as with `chmod go-w`, or choose another \
+             `data_dir`",
+        )
+        .with_kind(ErrorKind::Config)),
     }
 }
 

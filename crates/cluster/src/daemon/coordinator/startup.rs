@@ -149,6 +149,7 @@ impl Startup<'_> {
 
         let expected_peers = ExpectedPeers::default();
         let mut options = locked.options(self.listen, self.tls, config.agent.tcp);
+        options.net.plaintext = config.agent.plaintext;
         set_timeouts(&mut options, config);
         set_limits(&mut options, &expected_peers);
 

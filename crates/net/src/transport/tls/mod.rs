@@ -168,14 +168,27 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let own = self.current();
-        let connector = TlsConnector::from(Arc::clone(&own.client));
-        // Neither sent nor checked: a certificate names a party, not a machine.
-        let server_name = ServerName::try_from("outrigger")
-            .map_err(|error| Error::Credentials { text: error.to_string() })?;
-        let stream = connector.connect(server_name, ReadLimited::new(io)).await;
-        let stream = stream.map_err(|error| own.failed(error))?.into();
+        let stream = own.connect(io, Arc::clone(&own.client)).await?;
         own.check_protocol(&stream)?;
         finish_handshake(stream, &own)
+    }
+
+    /// As [`Tls::connect`], for another protocol with this ALPN name.
+    ///
+    /// # Errors
+    /// As for [`Tls::connect`].
+    pub async fn connect_protocol<S>(
+        &self,
+        io: S,
+        protocol: &[u8],
+    ) -> Result<(SecureStream<S>, PeerIdentity), Error>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let own = self.current();
+        let mut config = ClientConfig::clone(&own.client);
+        config.alpn_protocols = vec![protocol.to_vec()];
+        finish_handshake(own.connect(io, Arc::new(config)).await?, &own)
     }
 
     /// Converts the error of the first read after [`Tls::connect`], which reports that the peer has
@@ -226,6 +239,18 @@ impl Tls {
 }
 
 impl ActiveIdentity {
+    async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: S,
+        config: Arc<ClientConfig>,
+    ) -> Result<SecureStream<S>, Error> {
+        // Neither sent nor checked: a certificate names a party, not a machine.
+        let server_name = ServerName::try_from("outrigger")
+            .map_err(|error| Error::Credentials { text: error.to_string() })?;
+        let stream = TlsConnector::from(config).connect(server_name, ReadLimited::new(io)).await;
+        Ok(stream.map_err(|error| self.failed(error))?.into())
+    }
+
     async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         io: S,

@@ -12,8 +12,9 @@ use super::report::{Reports, reports};
 use crate::error::{Error, ErrorKind};
 use crate::group::rpc::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use crate::group::{Node, NodeRole, Shared, WriteError, no_replica};
-use crate::handle::{Owner, RETRY_INTERVAL};
+use crate::handle::Owner;
 use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Readiness, Request, target};
+use crate::overload::RETRY_INTERVAL;
 use crate::process::on_runtime;
 use crate::state_machine::ReplicatedState;
 
@@ -240,7 +241,7 @@ impl<S: ReplicatedState> Shared<S> {
             } else {
                 let request = NodeRequest::Change(change.clone());
                 // The primary may answer only at its own deadline, and that answer has the reason.
-                self.forwarder.forward(&self.local, &request, deadline + CHANGE_MARGIN).await
+                self.forwarder.forward(&self.local, &request, deadline + CHANGE_MARGIN, None).await
             };
 
             may_be_changed |= matches!(response, NodeResponse::InDoubt(_));

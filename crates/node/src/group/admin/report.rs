@@ -51,6 +51,8 @@ pub struct NodeReport {
     pub read_replicas: Vec<String>,
     /// The number of replicas on which the group promises to keep every write.
     pub min_in_sync: usize,
+    /// How many more nodes the group can lose and still commit; `None` except on the primary.
+    pub can_lose: Option<usize>,
     /// Whether a full replica is missing from the in-sync set, as after a forced recovery.
     pub is_short_of_copies: bool,
     /// Whether the node is the primary, even if it cannot commit yet.
@@ -103,7 +105,7 @@ impl NodeReport {
         let read_replicas = config
             .iter()
             .flat_map(|config| &config.replicas)
-            .filter(|replica| replica.kind == ReplicaKind::ReadReplica)
+            .filter(|replica| replica.kind == ReplicaKind::ReadReplica && !replica.excluded)
             .filter_map(|replica| replica.addresses.first().cloned());
 
         let replica = local.member().map(|member| member.replica().status());
@@ -128,6 +130,7 @@ impl NodeReport {
             voters: voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect(),
             read_replicas: read_replicas.collect(),
             min_in_sync: config.as_ref().map_or(0, |config| config.required_copies()),
+            can_lose: node.can_lose,
             is_short_of_copies: config.as_deref().is_some_and(is_short_of_copies),
             is_primary,
             trouble: trouble(&node)
@@ -170,7 +173,7 @@ fn sync_states(
     streams: Option<&[StreamStatus]>,
 ) -> BTreeMap<String, Option<bool>> {
     let mut states = BTreeMap::new();
-    for replica in &config.replicas {
+    for replica in config.replicas.iter().filter(|replica| !replica.excluded) {
         let Some(address) = replica.addresses.first() else { continue };
 
         let is_in_sync = match streams {

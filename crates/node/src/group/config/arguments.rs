@@ -87,7 +87,7 @@ pub struct NodeArgs {
     /// How many of the first peers hold the data; the others only vote [default: all]
     #[arg(long)]
     replicas: Option<usize>,
-    /// On how many of them a write must be durable [default: a majority; 1 of 2 with a witness]
+    /// On how many of them a write must be durable [default: a majority; 1 with --replicas 2]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u8>,
     /// The directory with the certificate of this host, as `outrigger cert` makes it
@@ -98,7 +98,7 @@ pub struct NodeArgs {
     /// Names in the ordinary certificates that may administer the group
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     tls_operators: Option<Vec<String>>,
-    /// Listen on other addresses than loopback without certificates
+    /// Admit other users and hosts without certificates
     #[arg(long, conflicts_with = "tls")]
     plaintext: bool,
     /// The archive that gets the log and the state, such as file:///backups/prod

@@ -12,7 +12,7 @@ use std::time::Duration;
 use outrigger_net::TcpOptions;
 use outrigger_net::internals::split_address;
 use outrigger_replica::SyncLevel;
-use outrigger_replica::internals::voters::MemberKind;
+use outrigger_replica::internals::voters::{Acceptor, MemberKind};
 use outrigger_wal::ClusterId;
 use outrigger_wal::internals::format::is_segment_bytes;
 use serde::{Deserialize, Deserializer};
@@ -24,6 +24,7 @@ use super::storage::archive;
 use crate::error::Error;
 use crate::identity::{TlsConfig, check_tls};
 use crate::node_core::BootstrapTerms;
+use crate::overload;
 use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::CommandEncoding;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
@@ -74,9 +75,9 @@ pub struct NodeConfig {
     /// `peers` are then *seeds*: any nodes of the group, which need not include this one. Only the
     /// first seed can bootstrap a group, and it does so alone.
     ///
-    /// Joins keep the number of voters odd, so that the death of a new node cannot stop the group.
-    /// The second replica is therefore a [learner](crate::NodeRole::Learner) until a third node has
-    /// joined, and until then writes are durable on one disk only.
+    /// The second replica forms a pair with the first. From three voters on, joins keep their number
+    /// odd: a replica is a [learner](crate::NodeRole::Learner) until another one joins, or until it
+    /// takes the place of a voter that is gone.
     #[serde(default, deserialize_with = "join")]
     pub join: Option<MemberKind>,
     /// The only group that this node may join, as [`NodeStatus::group`](crate::NodeStatus::group)
@@ -86,10 +87,10 @@ pub struct NodeConfig {
     #[serde(default)]
     pub group: Option<ClusterId>,
     /// Whether this node bootstraps a group with its peers as soon as all of them answer and are
-    /// empty, as [`Node::init`](super::Node::init) does. A member of a group ignores it.
+    /// empty, as [`Node::init`](super::Node::init) does.
     ///
-    /// Set it for the first start only. If it stays set, nodes that have lost their disks bootstrap
-    /// a second, empty group beside the survivors of the first. With [`join`](Self::join) it
+    /// It is for the first start only, and a member of a group refuses to open with it. Nodes that
+    /// have lost their disks would otherwise bootstrap a second, empty group. With [`join`](Self::join) it
     /// needs at least two seeds, because the loss of one disk would otherwise be enough. Default
     /// `false`.
     #[serde(default)]
@@ -125,7 +126,7 @@ pub struct NodeConfig {
     /// commits on a majority. The group records this value at bootstrap, when a witness is added,
     /// and when the last witness is removed.
     ///
-    /// Default: 2, or 1 if there is a witness. With 1, the loss of one disk can lose acknowledged
+    /// Default: 2, or 1 if `replicas` gives a new group a witness. With 1, the loss of one disk can lose acknowledged
     /// writes.
     #[serde(default)]
     pub min_in_sync: Option<u8>,
@@ -147,9 +148,23 @@ pub struct NodeConfig {
     #[serde(default = "write_timeout", with = "humantime_serde")]
     pub write_timeout: Duration,
     /// How many writes may wait on this node, including those that other nodes have forwarded to
-    /// it. Further ones fail at once with `WriteError::Overloaded`. Default 16,384.
+    /// it, and those whose callers have gone. Further ones fail at once with
+    /// `WriteError::Overloaded`. Default 16,384.
     #[serde(default = "max_pending_writes")]
     pub max_pending_writes: usize,
+    /// The size of those writes' encoded commands from which further ones fail in the same way.
+    /// Default 256 MiB.
+    #[serde(default = "max_pending_bytes")]
+    pub max_pending_bytes: usize,
+    /// How many reads may wait on this node, including those that it confirms for other nodes.
+    /// Further ones that would have to wait fail at once with `ErrorKind::Overloaded`. Default
+    /// 65,536.
+    #[serde(default = "max_pending_reads")]
+    pub max_pending_reads: usize,
+    /// How many [change feeds](crate::ChangeFeed) this node serves at a time. Further ones fail with
+    /// `ErrorKind::Overloaded`. Default 4,096.
+    #[serde(default = "max_feeds")]
+    pub max_feeds: usize,
     /// The largest encoded command that this node accepts, in bytes: from its own callers, and as
     /// the primary from other nodes. It may change at any restart, because a node applies committed
     /// commands of any size. A command takes about five times its size in memory while it is
@@ -180,9 +195,9 @@ pub struct NodeConfig {
     /// Default: none.
     #[serde(default)]
     pub tls: Option<TlsConfig>,
-    /// Whether the node may listen on a non-loopback address without TLS. Any host that can reach
-    /// the port can then read and write the state. It cannot be combined with `tls`. Default
-    /// `false`.
+    /// Whether everybody who can reach the port may read and write the state, and administer the
+    /// group. It cannot be combined with `tls`. Default `false`: without TLS, the node listens only
+    /// on loopback, and admits only its own user and root.
     #[serde(default)]
     pub plaintext: bool,
     /// What a write waits for: `"durable"` (default), or `"applied"` on both replicas of a pair. A
@@ -254,7 +269,19 @@ const fn write_timeout() -> Duration {
 }
 
 const fn max_pending_writes() -> usize {
-    16_384
+    overload::MAX_PENDING_WRITES
+}
+
+const fn max_pending_bytes() -> usize {
+    overload::MAX_PENDING_BYTES
+}
+
+const fn max_pending_reads() -> usize {
+    overload::MAX_PENDING_READS
+}
+
+const fn max_feeds() -> usize {
+    overload::MAX_FEEDS
 }
 
 const fn max_command_bytes() -> usize {
@@ -324,6 +351,9 @@ impl NodeConfig {
             takeover: takeover(),
             write_timeout: write_timeout(),
             max_pending_writes: max_pending_writes(),
+            max_pending_bytes: max_pending_bytes(),
+            max_pending_reads: max_pending_reads(),
+            max_feeds: max_feeds(),
             max_command_bytes: max_command_bytes(),
             command_version: 0,
             build: None,
@@ -367,6 +397,9 @@ impl NodeConfig {
         with_takeover(takeover: Duration) => takeover;
         with_write_timeout(write_timeout: Duration) => write_timeout;
         with_max_pending_writes(max_pending_writes: usize) => max_pending_writes;
+        with_max_pending_bytes(max_pending_bytes: usize) => max_pending_bytes;
+        with_max_pending_reads(max_pending_reads: usize) => max_pending_reads;
+        with_max_feeds(max_feeds: usize) => max_feeds;
         with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
         with_command_version(command_version: u32) => command_version;
         with_build(build: impl Into<String>) => Some(build.into());
@@ -471,10 +504,30 @@ impl NodeConfig {
         if !is_segment_bytes(self.segment_bytes) || self.segment_bytes < segment_bytes() {
             return Err(self.invalid("`segment_bytes` is no power of two from 4 MiB to 1 GiB"));
         }
-        if self.max_pending_writes == 0 {
-            return Err(self.invalid("`max_pending_writes` must be at least 1"));
+
+        let limits = [
+            ("max_pending_writes", self.max_pending_writes),
+            ("max_pending_bytes", self.max_pending_bytes),
+            ("max_pending_reads", self.max_pending_reads),
+        ];
+        match limits.into_iter().find(|(_, limit)| *limit == 0) {
+            Some((name, _)) => Err(self.invalid(format!("`{name}` must be at least 1"))),
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Refuses `init` on a node whose group has started. If the setting could stay, nodes that start
+    /// before their volumes are mounted would bootstrap a second, empty group.
+    pub(super) fn check_init(&self, vote: Option<&Acceptor>) -> Result<(), Error> {
+        if !self.init || vote.is_none_or(|vote| vote.promised().number == 0) {
+            return Ok(());
+        }
+
+        let cause = "`init` is set, but this node belongs to a group already";
+        Err(Error::config(&self.data_dir, Error::NO_LINE, cause).with_advice(
+            "remove `init` or `--init`, which would bootstrap a second, empty group if the nodes \
+             ever started without their disks",
+        ))
     }
 
     fn invalid(&self, cause: impl Display) -> Error {

@@ -52,7 +52,7 @@ impl<'a, S: ReplicatedState, T: PartialEq + Debug> Group<'a, S, T> {
         self.expect_everywhere("a node after a failover", &committed)?;
 
         let committed = commit(self)?;
-        let node = self.open(old_primary)?;
+        let node = self.open(old_primary.with_init(false))?;
         self.expect_everywhere("a node after the return of the old primary", &committed)?;
 
         self.rebuild(&node)?;

@@ -76,6 +76,10 @@ impl Control {
         self.publish();
     }
 
+    pub(super) const fn is_opening(&self) -> bool {
+        self.core.is_opening()
+    }
+
     pub(super) async fn run(mut self, mut inbox: UnboundedReceiver<Message>) {
         loop {
             for action in std::mem::take(&mut self.actions) {

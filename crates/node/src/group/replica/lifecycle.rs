@@ -5,6 +5,7 @@
 //! can always vote and report. Connections close when a replica opens or closes, which is how peers
 //! notice that at once.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -25,13 +26,17 @@ use super::running::Running;
 use crate::error::{Error, ErrorKind};
 use crate::group::control::Control;
 use crate::group::control::inbox::Message;
+use crate::group::rpc::protocol::{NodeRequest, NodeResponse, ask_within};
 use crate::group::rpc::requests::NodeRequests;
 use crate::group::storage::{archive, directory, import};
 use crate::group::{Shared, blocking_task};
 use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
 use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, generation};
-use crate::node_core::{FileJob, Input, JoinOptions, NodeCore, NodeOptions, RandomValues};
+use crate::node_core::{
+    Description, FileJob, Input, JoinOptions, NodeCore, NodeOptions, RandomValues, Timeouts,
+    anybody_at,
+};
 use crate::process::{build_runtime, random, release};
 use crate::state_machine::ReplicatedState;
 
@@ -63,7 +68,15 @@ impl<S: ReplicatedState> Shared<S> {
         let has_started = Arc::new(AtomicBool::new(false));
         *self.requests.lock() = Some(self.serve_requests(Arc::clone(&has_started)));
 
-        if let Some(vote) = vote.filter(|_| is_active) {
+        // ORDER: before the replica opens and takes the value back to its snapshot. If a forced
+        // recovery has left this node out, the value may be the only place to read its last writes.
+        if S::RESTORES_VALUE && is_active {
+            for node in self.describe_members(vote.as_ref()) {
+                control.step(Input::HeardOf(Box::new(node)));
+            }
+        }
+
+        if let Some(vote) = vote.filter(|_| control.is_opening()) {
             directory::create_replica(&local.config, local.instance, &vote)?;
             let result = self.open_replica();
             control.step(Input::FilesDone { job: FileJob::OpenReplica, result: result.clone() });
@@ -82,6 +95,32 @@ impl<S: ReplicatedState> Shared<S> {
         self.control.spawn(Box::pin(control.run(inbox)));
         self.control.spawn(Box::pin(run_jobs(Arc::downgrade(self), queued_jobs)));
         Ok(())
+    }
+
+    /// Returns the descriptions of the other members that answer in time. This blocks.
+    fn describe_members(&self, vote: Option<&Acceptor>) -> Vec<Description> {
+        let config = &self.local.config;
+        let limit = Timeouts::new(config.takeover).describe;
+        let members = vote.into_iter().flat_map(|vote| vote.accepted().members());
+        let mut addresses: BTreeSet<_> = members.collect();
+        addresses.extend(config.peers.iter().filter(|_| vote.is_some()).cloned());
+        addresses.remove(&config.address);
+
+        let (sender, descriptions) = std::sync::mpsc::channel();
+        for address in addresses {
+            let sender = sender.clone();
+            let tls = self.local.tls().cloned();
+            self.control.spawn(Box::pin(async move {
+                let node = anybody_at(&address);
+                let answer = ask_within(tls.as_ref(), &node, &NodeRequest::Describe, limit).await;
+                if let Ok(NodeResponse::Description(node)) = answer {
+                    sender.send(*node).ok();
+                }
+            }));
+        }
+
+        drop(sender);
+        descriptions.into_iter().collect()
     }
 
     pub(crate) fn is_closing(&self) -> bool {
@@ -113,6 +152,7 @@ impl<S: ReplicatedState> Shared<S> {
             replica_group: self.local.group(),
             terms: config.bootstrap_terms(S::CODEC.encoding),
             command_version: config.command_version,
+            layout: Some(Arc::new(S::CODEC.layout())),
             waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
             join: config.join.map(|kind| JoinOptions { kind, group: config.group }),
@@ -391,8 +431,10 @@ impl<S: ReplicatedState> Shared<S> {
     /// log is recovered, so they would wait for their time limits.
     fn serve_requests(&self, has_started: Arc<AtomicBool>) -> RequestPort {
         let local = Arc::clone(&self.local);
-        let settings =
-            TransportConfig::default().with_tcp(local.config.tcp).with_tls(local.tls().cloned());
+        let settings = TransportConfig::default()
+            .with_tcp(local.config.tcp)
+            .with_tls(local.tls().cloned())
+            .with_plaintext(local.config.plaintext);
         let requests = NodeRequests::new(Arc::clone(&local), self.control.handle().clone());
         let services = crate::release::serve_release(requests.services());
 

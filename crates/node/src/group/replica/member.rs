@@ -164,6 +164,7 @@ fn open_host<S: ReplicatedState>(
 ) -> Result<ReplicaHost, Error> {
     let config = &local.config;
     let mut options = locked.options(&[], local.tls(), config.tcp);
+    options.net.plaintext = config.plaintext;
     options.port = Some(local.port.clone());
 
     set_group_times(&mut options.core, config.takeover, config.settings.disk_probe_timeout);

@@ -22,7 +22,7 @@ use crate::handle::{OpenState, no_replica};
 use crate::host::ReplicaDir;
 use crate::node_core::StateMismatch;
 use crate::state_machine::write::{
-    Attempt, EncodedCommand, Execution, MAX_MESSAGE_BYTES, Wait, Write, write,
+    Attempt, EncodedCommand, Execution, MAX_MESSAGE_BYTES, Origin, Wait, Write, write,
 };
 use crate::state_machine::{CommandEncoding, ReplicatedState, WriteName};
 
@@ -138,12 +138,13 @@ impl<S: ReplicatedState> Running<S> {
         if forwarding.is_some_and(|forwarding| forwarding.last_epoch < epoch.number) {
             return NodeResponse::NotWritten("the primary has begun a new epoch".to_owned());
         }
-        let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
+        let Some(permit) = self.member.local.writes.admit() else {
             return NodeResponse::Overloaded;
         };
+        let permit = permit.with_bytes(command.len());
 
-        let forwarded = forwarding.map(|forwarding| forwarding.reply);
-        let command = Write { command: &command, name, forwarded };
+        let origin = Origin::Forwarded(forwarding.map(|forwarding| forwarding.reply));
+        let command = Write { command: &command, name, origin, permit: &permit };
         let attempt =
             self.write(epoch, command, required_version, deadline, Execution::Background).await;
         response_of::<S>(attempt)

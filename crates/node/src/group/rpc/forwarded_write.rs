@@ -9,6 +9,8 @@
 //!
 //! The node also takes the reply from its own replica if the primary's does not fit into a message.
 
+use std::sync::Arc;
+
 use outrigger_replica::{ReadToken, Replica, SyncLevel};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
@@ -16,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::protocol::{NodeRequest, NodeResponse};
 use crate::group::Shared;
-use crate::state_machine::write::{Attempt, EncodedCommand};
+use crate::state_machine::write::{Attempt, Write};
 use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
 
 /// What the primary needs to know so that the forwarding node can find a write in its own log.
@@ -40,9 +42,8 @@ impl<S: ReplicatedState> Shared<S> {
     /// Makes one attempt to write a command through the primary.
     pub(crate) async fn forward_write(
         &self,
-        name: Option<WriteName>,
+        Write { command, name, permit, .. }: Write<'_>,
         required_version: u32,
-        command: &EncodedCommand,
         deadline: Instant,
     ) -> Attempt<S::Reply> {
         let watch = self.watch_log(name);
@@ -51,7 +52,8 @@ impl<S: ReplicatedState> Shared<S> {
         let command = command.to_bytes();
         let request = NodeRequest::Write { name, required_version, forwarding, encoding, command };
 
-        let answer = self.forwarder.forward(&self.local, &request, deadline);
+        let answer =
+            self.forwarder.forward(&self.local, &request, deadline, Some(Arc::clone(permit)));
         let Some(mut watch) = watch else { return attempt_of::<S>(answer.await) };
 
         // The log is consulted only after the epoch has ended. Until then, the primary's answer is

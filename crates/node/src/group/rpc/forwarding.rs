@@ -21,6 +21,7 @@ use super::command_parts::split;
 use super::protocol::{NodeRequest, NodeResponse};
 use crate::group::local_node::LocalNode;
 use crate::node_core::NodeStatus;
+use crate::overload::{Outlasting, Permit};
 use crate::process::in_task;
 
 /// The shortest wait for an answer from a deposed primary. The wait pays off after a switchover,
@@ -77,30 +78,36 @@ impl Forwarder {
         Self { tasks, tls, latest: Mutex::default(), large_command: tokio::sync::Mutex::default() }
     }
 
-    /// Sends a request to the primary that `local` knows, and waits for the answer.
+    /// Sends a request to the primary that `local` knows, and waits for the answer. Once the request
+    /// is sent, `permit` is held until then, even if the future is dropped.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         local: &Arc<LocalNode>,
         request: &NodeRequest,
         deadline: Instant,
+        permit: Option<Arc<Permit>>,
     ) -> NodeResponse {
         if split(request).is_none() {
-            return self.exchange(local, request, deadline).await;
+            return self.exchange(local, request, deadline, permit).await;
         }
 
         // Other large commands wait for this one, so it must go on while its caller does not poll.
         let forwarder = Arc::clone(self);
         let local = Arc::clone(local);
         let request = request.clone();
-        in_task(&self.tasks, async move { forwarder.exchange(&local, &request, deadline).await })
-            .await
+        in_task(
+            &self.tasks,
+            async move { forwarder.exchange(&local, &request, deadline, permit).await },
+        )
+        .await
     }
 
     async fn exchange(
         &self,
-        local: &LocalNode,
+        local: &Arc<LocalNode>,
         request: &NodeRequest,
         deadline: Instant,
+        permit: Option<Arc<Permit>>,
     ) -> NodeResponse {
         let mut status = local.status.subscribe();
         let Some(primary) = local.primary() else {
@@ -153,16 +160,21 @@ impl Forwarder {
         // From here on, a failure leaves the request in doubt. A frozen primary would hold the
         // request until the deadline, so it is abandoned soon after a failover.
         let sent_at = Instant::now();
-        let abandoned = async {
-            wait_until_replaced(local, &primary, &mut status).await;
-            grace_period(&connection, request, sent_at, local.config.takeover).await;
+        let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
+        let local = Arc::clone(local);
+        let abandoned = async move {
+            wait_until_replaced(&local, &primary, &mut status).await;
+            grace_period(&connection, is_unrepeatable, sent_at, local.config.takeover).await;
         };
-        let answered = tokio::select! {
-            biased;
-            answered = timeout_at(deadline, pending.wait()) => answered,
-            () = abandoned => {
-                return NodeResponse::InDoubt("another node has become the primary".to_owned());
+        let answer = async move {
+            tokio::select! {
+                biased;
+                answered = timeout_at(deadline, pending.wait()) => Some(answered),
+                () = abandoned => None,
             }
+        };
+        let Some(answered) = Outlasting::new(permit, answer).await else {
+            return NodeResponse::InDoubt("another node has become the primary".to_owned());
         };
 
         match answered {
@@ -266,16 +278,15 @@ async fn wait_until_replaced(
     }
 }
 
-/// Returns when it is no longer worth waiting for a deposed primary to answer `request`.
+/// Returns when it is no longer worth waiting for a deposed primary to answer a request.
 async fn grace_period(
     connection: &RpcConnection,
-    request: &NodeRequest,
+    is_unrepeatable: bool,
     sent_at: Instant,
     takeover: Duration,
 ) {
     // An unnamed write is not safe to retry. A live primary eventually learns its outcome, so the
     // wait is extended for as long as that primary responds.
-    let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
     let mut patience = takeover.saturating_sub(sent_at.elapsed()).max(LAST_ANSWER_TIMEOUT);
 
     loop {

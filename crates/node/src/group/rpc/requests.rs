@@ -155,9 +155,16 @@ impl NodeRequests {
             }
             NodeRequest::ReadIndex => {
                 let Some(member) = local.member() else { return reply.send(&no_open_replica()) };
+                let Some(permit) = local.reads.admit() else {
+                    return reply.send(&NodeResponse::Overloaded);
+                };
+
                 let replica = member.replica().clone();
                 let limit = local.config.write_timeout;
-                self.respond_later(reply, async move { read_index(&replica, limit).await });
+                self.respond_later(reply, async move {
+                    let _permit = permit;
+                    read_index(&replica, limit).await
+                });
             }
             NodeRequest::Change(change) => self.pass_to_core(reply, Request::Change(change)),
             NodeRequest::Succeed if !is_from_primary(&local, reply.caller()) => {

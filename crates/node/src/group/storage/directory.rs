@@ -29,6 +29,7 @@ use crate::host::{ReplicaDir, data_dir};
 use crate::node_core::{SHARD, generation_state_at_start};
 use crate::process::random;
 use crate::state_machine::external::markers::Markers;
+use crate::state_machine::forget_layouts;
 use crate::voter_host::{VoterHost, vote_slots};
 
 /// What a node finds in its directory.
@@ -223,7 +224,7 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
     let has_state = if awaits_state {
         false
     } else {
-        let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
+        let opened = open_store(&store).map_err(|error| Error::at(&store, error))?;
         opened.applied() > Lsn::ZERO
     };
 
@@ -234,7 +235,9 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
             "move the directory away, or choose an empty one",
         ));
     }
-    Ok(())
+
+    // The group may yet refuse this program, and the right one must then be able to start here.
+    forget_layouts(&store).map_err(|error| Error::at(&store, error))
 }
 
 /// Returns the id that the replica of this node is going to have.

@@ -60,7 +60,7 @@ async fn json_passes_through_every_node_and_the_feed_but_a_command_in_postcard_i
     };
     let witness = &nodes[2].shared;
     let answer =
-        witness.forwarder.forward(&witness.local, &request, Instant::now() + TIMEOUT).await;
+        witness.forwarder.forward(&witness.local, &request, Instant::now() + TIMEOUT, None).await;
     assert!(
         matches!(&answer, NodeResponse::Refused(it) if it.contains("`ENCODING`")),
         "{answer:?}"

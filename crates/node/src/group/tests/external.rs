@@ -257,3 +257,27 @@ async fn the_value_goes_on_after_a_forced_recovery() {
     survivor.force_primary(&group.peers[..2]).await.unwrap();
     assert_eq!(survivor.write_once(1, 2, Add(1, 1)).await, Ok(6));
 }
+
+#[tokio::test]
+async fn a_node_that_a_forced_recovery_has_left_out_does_not_touch_its_value() {
+    let group = Group::new(3);
+    let tables = empty_values();
+    let mut nodes = open_three(|at| without_failover(&group, at), &tables).await;
+    nodes.pop().unwrap().shutdown().await.unwrap();
+    assert_eq!(nodes[0].write_once(1, 1, Add(1, 5)).await, Ok(5));
+    for node in nodes.into_iter().rev() {
+        node.shutdown().await.unwrap();
+    }
+
+    let survivor = open(config(&group, 2), &tables[2]).await.unwrap();
+    survivor.force_primary(&group.peers[..2]).await.unwrap();
+
+    tables[0].take_calls();
+    let returned = open(config(&group, 0), &tables[0]).await.unwrap();
+    let failure = tokio::select! {
+        failure = returned.failed() => failure,
+        _ = survivor.add_node(&group.peers[0], crate::MemberKind::Replica) => returned.failed().await,
+    };
+    assert!(matches!(failure, Failure::HasOnlyCopy { .. }), "{failure}");
+    assert_eq!((tables[0].take_calls(), tables[0].balance(1)), (Vec::new(), 5));
+}

@@ -12,7 +12,7 @@ use crate::group::rpc::protocol::{NodeRequest, ask};
 use crate::group::storage::directory;
 use crate::group::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
 use crate::node_core::{Failure, MemberChange, target};
-use crate::state_machine::write::encode_command;
+use crate::state_machine::ReplicatedState;
 
 /// Opens a node that does not ask for a bootstrap.
 async fn open(group: &Group, at: usize, peers: &[String]) -> Node<Counters> {
@@ -75,7 +75,7 @@ async fn a_bootstrap_that_lacks_a_peer_names_it_and_does_not_happen_later() {
 #[tokio::test]
 async fn a_first_node_that_lost_its_disk_does_not_bootstrap_a_second_group() {
     let group = Group::new(3);
-    let first_node = open(&group, 0, &group.peers[..1]).await;
+    let first_node = group.open_content_with_one_copy(0, &group.peers[..1]).await;
     first_node.init().await.unwrap();
     let (second, _third) = (group.open(1).await, group.open(2).await);
     first_node.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
@@ -123,7 +123,7 @@ async fn a_node_changes_nothing_for_a_caller_that_has_not_named_it_and_its_group
         required_version: 0,
         forwarding: None,
         encoding: crate::CommandEncoding::Postcard,
-        command: encode_command::<Counters>(&add("a"), 100).unwrap().to_bytes(),
+        command: Counters::CODEC.command.encode(&add("a")).unwrap().into(),
     };
     let remove = NodeRequest::Change(MemberChange::Remove { address: "127.0.0.1:1".to_owned() });
     let names = [
@@ -227,7 +227,7 @@ async fn group_with_a_rolled_back_first_node() -> Group {
     assert_eq!(first_node.write(add("a")).await, Ok(1));
     first_node.shutdown().await.unwrap();
     copy_directory(&path("0"), &path("disk-snapshot"));
-    let first_node = open(&group, 0, &group.peers[..1]).await;
+    let first_node = group.open_content_with_one_copy(0, &group.peers[..1]).await;
     let (second, third) = (group.open(1).await, group.open(2).await);
     first_node.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     first_node.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outrigger_replica::ReadLevel;
+use outrigger_testkit::eventually_async;
 use outrigger_wal::ClusterId;
 
 use super::{Counters, Group, add, wait_for_ready, wait_for_role, wait_for_status};
@@ -69,7 +70,8 @@ async fn three_nodes_with_one_seed_form_a_group_that_outlives_the_disk_of_that_s
     let first = group.first_seed(0).await;
     assert_eq!(first.write(add("a")).await, Ok(1));
     wait_for_ready(&second).await;
-    assert_eq!(second.status().borrow().role, NodeRole::Learner);
+    assert_eq!(second.status().borrow().role, NodeRole::Mirror);
+    wait_for_status(&first, |status| (status.min_in_sync, status.can_lose) == (2, Some(0))).await;
 
     let third = open(group.joining(2, &[0])).await;
     wait_for_ready(&third).await;
@@ -137,15 +139,43 @@ async fn both_sides_report_a_second_group_on_the_wiped_seed() {
 }
 
 #[tokio::test]
-async fn a_second_node_that_dies_neither_stops_the_first_nor_keeps_others_from_joining() {
+async fn a_learner_replaces_a_voter_that_is_gone_which_may_return_as_a_learner() {
+    let group = Group::new(4);
+    let mut nodes = vec![group.first_seed(0).await];
+    for at in 1..4 {
+        nodes.push(open(group.joining(at, &[0])).await);
+        wait_for_ready(&nodes[at]).await;
+    }
+    assert_eq!(nodes[3].status().borrow().role, NodeRole::Learner);
+    assert_eq!(nodes[0].write(add("a")).await, Ok(1));
+
+    nodes.remove(1).shutdown().await.unwrap();
+    wait_for_status(&nodes[0], |status| status.can_lose == Some(0)).await;
+    wait_for_membership(&nodes[2]).await;
+    wait_for_status(&nodes[0], |status| status.can_lose == Some(1)).await;
+    eventually_async("the silent voter is no member", async || nodes[0].members().await.len() == 3)
+        .await;
+
+    nodes.remove(0).shutdown().await.unwrap();
+    assert_eq!(nodes[1].write_once(1, 1, add("a")).await, Ok(2));
+
+    let returned = open(group.joining(1, &[2])).await;
+    wait_for_membership(&returned).await;
+    assert_eq!(returned.read(ReadLevel::Linearizable, |state| state.0["a"]).await, Ok(2));
+    assert_eq!(returned.shared.local.newest_value().unwrap().voters.len(), 3);
+}
+
+#[tokio::test]
+async fn with_one_copy_a_second_node_that_dies_neither_stops_the_first_nor_keeps_others_out() {
     let group = Group::new(5);
-    let first = group.first_seed(0).await;
+    let first = open(group.joining(0, &[0]).with_min_in_sync(1)).await;
+    first.init().await.unwrap();
     let second = open(group.joining(1, &[0])).await;
     wait_for_ready(&second).await;
     second.shutdown().await.unwrap();
     first.shutdown().await.unwrap();
 
-    let first = open(group.joining(0, &[0, 1])).await;
+    let first = open(group.joining(0, &[0, 1]).with_min_in_sync(1)).await;
     assert_eq!(first.write(add("a")).await, Ok(1));
 
     let witness = open(group.joining(2, &[0]).with_join(MemberKind::Witness)).await;
@@ -161,14 +191,16 @@ async fn a_second_node_that_dies_neither_stops_the_first_nor_keeps_others_from_j
 #[tokio::test]
 async fn a_node_that_was_removed_while_it_was_down_joins_again_only_with_an_empty_directory() {
     let group = Group::new(2);
-    let first = group.first_seed(0).await;
+    let seed = || group.joining(0, &[0]).with_min_in_sync(1);
+    let first = open(seed()).await;
+    first.init().await.unwrap();
     let second = open(group.joining(1, &[0])).await;
     wait_for_ready(&second).await;
     second.shutdown().await.unwrap();
 
     first.remove_node(&group.peers[1]).await.unwrap();
     first.shutdown().await.unwrap();
-    let first = open(group.joining(0, &[0])).await;
+    let first = open(seed()).await;
     let second = open(group.joining(1, &[0])).await;
     wait_until_it_waits_for(&second, WaitingFor::Readmission).await;
     assert_eq!(first.members().await.len(), 1);

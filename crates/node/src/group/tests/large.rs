@@ -309,7 +309,7 @@ async fn commands_of_64_mib_pass_through_every_node_with_all_other_settings_at_t
     let group = Group::new(3);
     let defaults = |config: NodeConfig| {
         NodeConfig::new(config.data_dir, config.address, config.peers)
-            .with_init(true)
+            .with_init_unless_member()
             .with_replicas(2)
             .with_max_command_bytes(LIMIT)
     };

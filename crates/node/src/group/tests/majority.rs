@@ -24,6 +24,7 @@ use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
 use crate::group::{MemberKind, Node, NodeConfig, NodeRole, WriteError, WriteOptions, Written};
 use crate::node_core::Request;
 use crate::state_machine::write::Attempt;
+use crate::state_machine::write::{EncodedCommand, Origin, Write};
 use crate::state_machine::{ReplicatedState, StateMachine};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -268,7 +269,7 @@ async fn a_primary_refuses_a_forwarded_write_that_was_meant_for_an_earlier_epoch
             command: Bytes::new(),
         };
         let deadline = Instant::now() + LIMIT;
-        second.shared.forwarder.forward(&second.shared.local, &request, deadline).await
+        second.shared.forwarder.forward(&second.shared.local, &request, deadline, None).await
     };
 
     assert!(matches!(send(epoch - 1).await, NodeResponse::NotWritten(_)));
@@ -467,12 +468,13 @@ async fn a_node_forwards_no_write_to_itself() {
     let group = Group::new(3);
     let [first, _second, _third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
 
+    let command = EncodedCommand::Owned(Vec::new());
+    let permit = first.shared.local.writes.admit().unwrap().with_bytes(0);
     let attempt = first
         .shared
         .forward_write(
-            None,
+            Write { command: &command, name: None, origin: Origin::Own, permit: &permit },
             0,
-            &crate::state_machine::write::EncodedCommand::Owned(Vec::new()),
             Instant::now() + LIMIT,
         )
         .await;

@@ -23,10 +23,12 @@ mod majority;
 mod no_descriptors;
 #[cfg(feature = "tls")]
 mod ordinary_certificates;
+mod overload;
 mod paused_time;
 mod port;
 mod rebuild;
 mod redo;
+mod reordering;
 #[cfg(feature = "tls")]
 mod secret;
 mod state;
@@ -40,6 +42,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use outrigger_replica::internals::layout::{VOTE, vote};
 use outrigger_replica::{ReadLevel, SyncLevel};
 use outrigger_testkit::{TIMEOUT, eventually_async};
 use outrigger_wal::Lsn;
@@ -109,16 +112,31 @@ impl Group {
         let config = bootstrap_config(dir, &self.peers[at], peers);
         Node::open(config).await.unwrap()
     }
+
+    /// Opens a node that lets its pair go on with one copy once it has added a witness.
+    async fn open_content_with_one_copy(&self, at: usize, peers: &[String]) -> Node<Counters> {
+        let config = NodeConfig::new(self.dir.path().join(at.to_string()), &self.peers[at], peers);
+        Node::open(config.with_min_in_sync(1)).await.unwrap()
+    }
 }
 
-/// Every node of these tests asks for a bootstrap at every start, which must do no harm while a
+/// Every node of these tests asks for a bootstrap while it has no vote, which must do no harm while a
 /// peer that is not empty answers. Only two nodes hold the data, so that it is clear which one
 /// takes over, and a stall of a busy machine causes no takeover.
 fn bootstrap_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
     NodeConfig::new(dir, address, peers)
-        .with_init(true)
+        .with_init_unless_member()
         .with_replicas(2)
         .with_takeover(Duration::from_secs(2))
+}
+
+impl NodeConfig {
+    fn with_init_unless_member(self) -> Self {
+        let files = std::fs::read_dir(self.data_dir.join(VOTE)).into_iter().flatten().flatten();
+        let mut names = files.map(|file| file.file_name());
+        let has_vote = names.any(|name| name.to_string_lossy().starts_with(vote::VOTER));
+        self.with_init(!has_vote)
+    }
 }
 
 async fn switch_over(address: &str, limit: Duration) -> Result<(), crate::Error> {
@@ -259,6 +277,40 @@ async fn an_ended_session_has_its_own_error_on_every_node() {
     for node in [&first, &second, &third] {
         assert_eq!(node.write_once(0, 2, add("a")).await, Err(WriteError::SessionEnded));
     }
+}
+
+#[tokio::test]
+async fn every_node_issues_sessions_that_work_on_all_others() {
+    let group = Group::new(3);
+    let (first, second, witness) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    let nodes = [first, second, witness];
+
+    for (total, issuer) in (1..).zip(&nodes) {
+        let session = issuer.new_session().await.unwrap();
+        for node in &nodes {
+            assert_eq!(node.write_once(session, 1, add("a")).await, Ok(total));
+        }
+    }
+
+    let from_another_log = crate::sessions::issue(Lsn(1 << 40), 1);
+    let refused = nodes[0].write_once(from_another_log, 1, add("a")).await;
+    assert_eq!(refused, Err(WriteError::SessionEnded));
+}
+
+#[tokio::test]
+async fn a_member_refuses_the_setting_init_but_not_the_method() {
+    let group = Group::new(1);
+    let config = NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers);
+    let node = Node::<Counters>::open(config.clone().with_init(true)).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(1));
+    node.shutdown().await.unwrap();
+
+    let error = Node::<Counters>::open(config.clone().with_init(true)).await.unwrap_err();
+    assert!(error.kind() == crate::ErrorKind::Config && error.to_string().contains("`init`"));
+
+    let node = Node::<Counters>::open(config).await.unwrap();
+    node.init().await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(2));
 }
 
 #[tokio::test]
@@ -562,7 +614,8 @@ async fn an_administrator_can_accept_the_loss_of_a_majority() {
             std::fs::remove_dir_all(group.dir.path().join(at.to_string())).unwrap();
         }
     }
-    let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    let second = group.open_content_with_one_copy(1, &group.peers);
+    let (first, second, third) = tokio::join!(group.open(0), second, group.open(2));
     let unnamed = second.force_primary([&group.peers[0]]).await.unwrap_err();
     assert_eq!(unnamed.kind(), crate::ErrorKind::Refused);
     assert!(unnamed.to_string().contains(&group.peers[2]), "{unnamed}");

@@ -57,7 +57,7 @@ fn in_own_process(test: impl AsyncFnOnce()) {
 
 fn lone_config(group: &Group) -> NodeConfig {
     NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers)
-        .with_init(true)
+        .with_init_unless_member()
         .with_segment_bytes(4 << 20)
         .with_write_timeout(TIMEOUT)
 }

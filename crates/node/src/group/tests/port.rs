@@ -59,7 +59,7 @@ async fn a_node_leaves_other_descriptors_of_its_listener_usable() {
     let address = listener.local_addr().unwrap().to_string();
 
     for total in 1..=2 {
-        let config = config(&group, 0, &address, &[&address]).with_init(true);
+        let config = config(&group, 0, &address, &[&address]).with_init_unless_member();
         let node = open(&config.with_listener(listener.try_clone().unwrap())).await;
         assert_eq!(node.write(add("a")).await, Ok(total));
         assert!(node.members().await[0].role.is_some());

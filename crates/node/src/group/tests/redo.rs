@@ -31,7 +31,8 @@ async fn entries(node: &LedgerNode) -> Vec<u64> {
 #[tokio::test]
 async fn a_store_that_does_not_run_ahead_gets_its_own_records_when_they_are_committed() {
     let group = Group::new(1);
-    let config = NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers).with_init(true);
+    let config =
+        NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers).with_init_unless_member();
     let engine = Engine::new(PairStore::open);
     let node = Node::<Engine<PairStore>>::open_with(config, engine).await.unwrap();
 
@@ -43,7 +44,8 @@ async fn a_store_that_does_not_run_ahead_gets_its_own_records_when_they_are_comm
 #[tokio::test]
 async fn a_read_of_a_store_that_may_lack_commits_is_not_confirmed() {
     let group = Group::new(1);
-    let config = NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers).with_init(true);
+    let config =
+        NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers).with_init_unless_member();
     let engine = Engine::new(PairStore::open);
     let node = Node::<Engine<PairStore>>::open_with(config, engine).await.unwrap();
 

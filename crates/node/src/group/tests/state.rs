@@ -93,8 +93,14 @@ async fn replicas_report_different_states_but_not_different_orders_of_a_hash_map
     let nodes = open_all::<Sets>(|at| (without_failover(&group, at), ())).await;
     nodes[0].write_once(1, 1, true).await.unwrap();
     assert_eq!(compare(&group, &nodes).await, [false, true, true]);
+    let read = async |at: usize| nodes[at].read(ReadLevel::Linearizable, |_| ()).await;
+    assert_eq!(read(0).await, Ok(()));
+    assert_eq!(read(1).await.unwrap_err().kind(), ErrorKind::CorruptState);
+    assert_eq!(nodes[1].status().borrow().readiness, crate::Readiness::Impaired);
+
     nodes[0].write_once(1, 2, false).await.unwrap();
     assert_eq!(compare(&group, &nodes).await, [false; 3]);
+    assert_eq!(read(1).await, Ok(()));
     // The marks of a comparison lie between these two.
     let mut feed = nodes[1].subscribe(Lsn::ZERO);
     assert!(feed.recv().await.unwrap().1 && !feed.recv().await.unwrap().1);

@@ -94,8 +94,8 @@ async fn the_version_of_a_read_replica_counts_and_that_of_a_witness_does_not() {
 #[tokio::test]
 async fn a_primary_records_its_own_upgrade() {
     let group = Group::new(1);
-    let config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
-    let open = |version| Node::open(config.clone().with_replicas(1).with_command_version(version));
+    let config = || bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let open = |version| Node::open(config().with_replicas(1).with_command_version(version));
 
     let old = open(1).await.unwrap();
     assert_eq!(write_new_command(&old).await, REFUSED);

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use outrigger_replica::StoreError;
 use outrigger_replica::internals::layout::RELEASE;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::release::require_release;
@@ -32,7 +33,7 @@ impl InMemorySnapshot {
     ///
     /// # Errors
     /// The snapshot is corrupt, has a higher `STATE_VERSION`, or cannot be decoded as an `S`.
-    pub fn decode<S: DeserializeOwned>(&mut self) -> Result<S, StoreError> {
+    pub fn decode<S: Serialize + DeserializeOwned>(&mut self) -> Result<S, StoreError> {
         let loaded = self.file.load::<State<S>>()?;
         let (checked, State { machine, history }) =
             loaded.ok_or_else(|| StoreError::other("the snapshot to convert has disappeared"))?;

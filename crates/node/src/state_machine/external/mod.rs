@@ -64,9 +64,12 @@ use super::CommandEncoding;
 ///             .map_err(|error| StoreError::io(dir, "saving the count", &error))
 ///     }
 ///
+///     fn verify(&self, dir: &Path) -> Result<(), StoreError> {
+///         load(dir).map(drop)
+///     }
+///
 ///     fn restore(&self, dir: &Path) -> Result<(), StoreError> {
-///         let count = std::fs::read_to_string(dir.join("count")).map_err(StoreError::other)?;
-///         self.0.store(count.parse().map_err(StoreError::other)?, SeqCst);
+///         self.0.store(load(dir)?, SeqCst);
 ///         Ok(())
 ///     }
 ///
@@ -78,6 +81,11 @@ use super::CommandEncoding;
 ///     fn is_empty(&self) -> Result<bool, StoreError> {
 ///         Ok(self.0.load(SeqCst) == 0)
 ///     }
+/// }
+///
+/// fn load(dir: &Path) -> Result<u64, StoreError> {
+///     let count = std::fs::read_to_string(dir.join("count")).map_err(StoreError::other)?;
+///     count.parse().map_err(StoreError::other)
 /// }
 ///
 /// # async fn run(config: NodeConfig) -> Result<(), Box<dyn std::error::Error>> {
@@ -176,14 +184,11 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     /// Checks that [`restore`](Self::restore) could read what [`save`](Self::save) has just written
     /// into `dir`, without changing the value. Commands go on meanwhile.
     ///
-    /// The default checks nothing. A `save` that writes wrong files is then noticed only at the next
-    /// start, when the previous snapshot and its log may be gone.
+    /// The node gives up the previous snapshot and its log on the strength of this check.
     ///
     /// # Errors
     /// As `save`.
-    fn verify(&self, _dir: &Path) -> Result<(), StoreError> {
-        Ok(())
-    }
+    fn verify(&self, dir: &Path) -> Result<(), StoreError>;
 
     /// Returns a job that hashes the replicated data as it is now. Replicas are compared by it, so
     /// it must not depend on the order of a `HashMap` or the layout of files. With the default,

@@ -20,6 +20,7 @@ use super::snapshot::{SnapshotFiles, corrupt};
 use super::{External, ExternalStateMachine};
 use crate::state_machine::file_snapshot::copy_files;
 use crate::state_machine::history::History;
+use crate::state_machine::layout::LayoutFile;
 use crate::state_machine::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
 use crate::state_machine::{CommandCodec, ReplicatedState, Replies, entry};
 
@@ -49,12 +50,14 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     type Store = ExternalStore<M>;
     type Reader = Arc<ExternalStore<M>>;
 
+    const RESTORES_VALUE: bool = true;
     const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
 
     fn open_store(dir: &Path, machine: &Arc<M>) -> Result<Self::Store, StoreError> {
+        let layouts = LayoutFile::check(dir, Self::CODEC.layout())?;
         let (files, history, saved) = open_files(&**machine, dir)?;
         let kind = Borrowed { machine: Arc::clone(machine), files };
-        SnapshotStore::new(kind, Attachment::Detached(None), history, saved)
+        SnapshotStore::new(kind, Attachment::Detached(None), history, saved, layouts)
     }
 
     fn check_value(machine: &M, data_dir: &Path) -> Result<(), StoreError> {
@@ -209,7 +212,7 @@ impl<M: ExternalStateMachine> ExternalStore<M> {
             // The replica would wait for the shortage to end, and then repeat the command.
             Err(error) if error.shortage().is_some() => Err(StoreError::other(format_args!(
                 "`apply` has failed, and is not repeated because a part of the command may have \
-                 taken effect ({error})"
+                 taken effect: {error}, then restart the node"
             ))),
             result => result,
         })

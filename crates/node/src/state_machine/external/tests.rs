@@ -477,7 +477,9 @@ fn a_crash_between_the_renames_of_a_snapshot_returns_to_the_previous_one() {
     fs::create_dir(site.path("store/snapshot-new")).unwrap();
 
     assert_eq!(site.start().unwrap().applied(), Lsn(10));
-    assert_eq!(Vec::from_iter(files(&site.path("store"))), [site.path("store/snapshot")]);
+    let mut left = Vec::from_iter(files(&site.path("store")));
+    left.sort();
+    assert_eq!(left, [site.path("store/outrigger-layout"), site.path("store/snapshot")]);
 }
 
 #[test]

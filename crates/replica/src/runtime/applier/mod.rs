@@ -196,7 +196,11 @@ impl Applier {
             drop(lock);
             Ok(result?)
         };
-        let thread = std::thread::Builder::new().name("apply".to_owned()).spawn(work)?;
+        let thread = std::thread::Builder::new().name("apply".to_owned());
+
+        // A stored command may be as deep as any thread of its writer could decode. Only the pages
+        // that are used take memory.
+        let thread = thread.stack_size(32 << 20).spawn(work)?;
         Ok(Self {
             calls: own_calls,
             fingerprints: own_fingerprints,

@@ -13,6 +13,7 @@ use std::sync::mpsc::channel;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use outrigger_replica::internals::layout::VOTE;
 use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
 use outrigger_wal::Lsn;
 
@@ -97,7 +98,7 @@ fn open_node<S: StateStore + 'static>(
     peers: &[String],
 ) -> Verdict<Node<Engine<S>>> {
     let config = NodeConfig::new(dir, address, peers)
-        .with_init(true)
+        .with_init(!dir.join(VOTE).exists())
         .with_min_in_sync(2)
         .with_takeover(DAY)
         .with_write_timeout(PATIENCE);

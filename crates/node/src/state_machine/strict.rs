@@ -1,4 +1,4 @@
-//! A deserializer that refuses to skip a part of a state or of a command.
+//! A deserializer that refuses to skip a part of a state or of a command, or to recurse too deeply.
 //!
 //! Serde skips a field that a struct does not know, and gives a missing one its default. A program
 //! that reads a snapshot with a renamed field would therefore lose the field without an error.
@@ -17,6 +17,8 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
+use super::depth::Depth;
+
 /// What to do with a field that the type does not know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum UnknownFields {
@@ -27,22 +29,47 @@ pub(super) enum UnknownFields {
     Skip,
 }
 
-/// Deserializes a `T` that does with unknown fields as it is told.
-pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-    deserializer: D,
-    unknown_fields: UnknownFields,
-) -> Result<T, D::Error> {
-    let pass = Pass { unknown_fields, latest_name: RefCell::default(), names_read: Cell::new(0) };
-    T::deserialize(Checked { inner: deserializer, scope: Scope { pass: &pass, owner: "" } })
-}
-
 /// The state of one pass over the encoded data.
-struct Pass {
-    unknown_fields: UnknownFields,
+pub(super) struct Pass {
+    /// `None` for postcard, which has no names, and whose tuples do not know their length.
+    unknown_fields: Option<UnknownFields>,
+    limits_depth: bool,
     /// A value is skipped right after the name of its field was read.
     latest_name: RefCell<String>,
     /// The number of names that were read in the innermost map.
     names_read: Cell<u64>,
+    has_buffered: Cell<bool>,
+}
+
+impl Pass {
+    /// Prepares a pass over what was accepted before, and so must never be refused for its depth.
+    pub(super) const fn new(unknown_fields: Option<UnknownFields>) -> Self {
+        Self {
+            unknown_fields,
+            limits_depth: false,
+            latest_name: RefCell::new(String::new()),
+            names_read: Cell::new(0),
+            has_buffered: Cell::new(false),
+        }
+    }
+
+    pub(super) const fn with_depth_limit(mut self) -> Self {
+        self.limits_depth = true;
+        self
+    }
+
+    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        &self,
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        T::deserialize(Scope { pass: self, owner: "", depth: Depth::TOP }.wrap(deserializer))
+    }
+
+    /// Returns whether serde may have copied a part of the data, as it does for `flatten`, `tag`
+    /// and `untagged`. It decodes that copy by itself, so this pass has not seen what it skipped.
+    pub(super) const fn has_buffered(&self) -> bool {
+        self.has_buffered.get()
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -50,6 +77,7 @@ struct Scope<'a> {
     pass: &'a Pass,
     /// The name of the innermost struct or enum.
     owner: &'static str,
+    depth: Depth,
 }
 
 impl<'a> Scope<'a> {
@@ -59,6 +87,14 @@ impl<'a> Scope<'a> {
 
     const fn inside(self, owner: &'static str) -> Self {
         Self { owner, ..self }
+    }
+
+    #[inline]
+    fn descend<E: de::Error>(self) -> Result<Self, E> {
+        if !self.pass.limits_depth {
+            return Ok(self);
+        }
+        Ok(Self { depth: self.depth.descend().map_err(E::custom)?, ..self })
     }
 }
 
@@ -71,6 +107,7 @@ struct Checked<'a, T> {
 
 macro_rules! forward_deserialize {
     ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
+        #[inline]
         fn $method<V: Visitor<'de>>(
             self,
             $($argument: $type,)*
@@ -85,18 +122,41 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
     type Error = D::Error;
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        let Scope { pass, owner } = self.scope;
+        let Scope { pass, owner, .. } = self.scope;
         let tag = (pass.names_read.get() == 1).then_some(owner);
+        let rule = pass.unknown_fields.unwrap_or(UnknownFields::Skip);
 
-        if pass.unknown_fields == UnknownFields::Skip {
+        if rule == UnknownFields::Skip {
             self.inner.deserialize_ignored_any(IgnoredAny)?;
-        } else if !self.inner.deserialize_any(IsEmpty { tag, rule: pass.unknown_fields })? {
+        } else if !self.inner.deserialize_any(IsEmpty { tag, rule })? {
             let name = pass.latest_name.borrow();
             return Err(de::Error::custom(format_args!(
                 "`{owner}` has no field `{name}`, whose value would be lost"
             )));
         }
         visitor.visit_unit()
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        // A JSON value keeps all that it reads.
+        if !std::any::type_name::<V::Value>().starts_with("serde_json::") {
+            self.scope.pass.has_buffered.set(true);
+        }
+        self.inner.deserialize_any(self.scope.wrap(visitor))
+    }
+
+    #[inline]
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        // Serde reads a `Vec<u8>` one byte at a time, although postcard writes it like a byte string.
+        let mut value: Option<V::Value> = None;
+        if let Ok(bytes) = castaway::cast!(&mut value, &mut Option<Vec<u8>>)
+            && self.scope.pass.unknown_fields.is_none()
+            && is_serdes_own::<V>()
+        {
+            *bytes = Some(<&[u8]>::deserialize(self.inner)?.to_vec());
+            return value.ok_or_else(|| de::Error::custom("a byte string has vanished"));
+        }
+        self.inner.deserialize_seq(self.scope.wrap(visitor))
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -128,17 +188,23 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
     }
 
     forward_deserialize! {
-        deserialize_any(); deserialize_bool(); deserialize_char(); deserialize_unit();
+        deserialize_bool(); deserialize_char(); deserialize_unit();
         deserialize_i8(); deserialize_i16(); deserialize_i32(); deserialize_i64();
         deserialize_u8(); deserialize_u16(); deserialize_u32(); deserialize_u64();
         deserialize_i128(); deserialize_u128(); deserialize_f32(); deserialize_f64();
         deserialize_str(); deserialize_string(); deserialize_bytes(); deserialize_byte_buf();
-        deserialize_option(); deserialize_seq(); deserialize_map();
+        deserialize_option(); deserialize_map();
         deserialize_unit_struct(name: &'static str);
         deserialize_newtype_struct(name: &'static str);
         deserialize_tuple(len: usize);
         deserialize_tuple_struct(name: &'static str, len: usize);
     }
+}
+
+/// Returns whether serde itself defines a visitor. Another one may build its value from any elements.
+fn is_serdes_own<V>() -> bool {
+    let name = std::any::type_name::<V>();
+    name.starts_with("serde_core::") || name.starts_with("serde::")
 }
 
 macro_rules! forward_visit {
@@ -157,15 +223,19 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, value: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_some(self.scope.wrap(value))
+        self.inner.visit_some(self.scope.descend()?.wrap(value))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, value: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_newtype_struct(self.scope.wrap(value))
+        self.inner.visit_newtype_struct(self.scope.descend()?.wrap(value))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<V::Value, A::Error> {
-        let value = self.inner.visit_seq(self.scope.wrap(&mut elements))?;
+        let scope = self.scope.descend()?;
+        if scope.pass.unknown_fields.is_none() {
+            return self.inner.visit_seq(scope.wrap(elements));
+        }
+        let value = self.inner.visit_seq(scope.wrap(&mut elements))?;
 
         // The decoder would take the rest of a longer tuple for the values that follow it.
         match elements.size_hint() {
@@ -180,7 +250,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
         let names_read = &self.scope.pass.names_read;
         let in_outer_map = names_read.replace(0);
-        let value = self.inner.visit_map(self.scope.wrap(entries));
+        let value = self.inner.visit_map(self.scope.descend()?.wrap(entries));
         names_read.set(in_outer_map);
         value
     }
@@ -212,6 +282,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Checked<'_, S> {
 impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Checked<'_, A> {
     type Error = A::Error;
 
+    #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
@@ -264,7 +335,8 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Checked<'_, A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.inner.newtype_variant_seed(self.scope.wrap(seed))
+        // The other kinds of variants descend in their visitors.
+        self.inner.newtype_variant_seed(self.scope.descend()?.wrap(seed))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {

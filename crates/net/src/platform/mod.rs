@@ -3,7 +3,11 @@
 //! As in `outrigger-wal`, the platform is chosen at run time, so that tests can also run the
 //! portable code on Linux.
 
+#[cfg(target_os = "linux")]
+mod socket_owner;
+
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{Domain, Socket};
@@ -22,6 +26,9 @@ pub(crate) trait Platform {
     fn set_user_timeout(&self, socket: &Socket, timeout: Duration) -> io::Result<()>;
 
     fn multipath_socket(&self, domain: Domain) -> io::Result<Socket>;
+
+    /// Returns the user who has a TCP socket open at `from` that is connected to `to`.
+    fn socket_owner(&self, from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>>;
 }
 
 struct Portable;
@@ -38,11 +45,16 @@ impl Platform for Portable {
     fn multipath_socket(&self, _: Domain) -> io::Result<Socket> {
         Err(ErrorKind::Unsupported.into())
     }
+
+    fn socket_owner(&self, _: SocketAddr, _: SocketAddr) -> io::Result<Option<u32>> {
+        Err(ErrorKind::Unsupported.into())
+    }
 }
 
 #[cfg(target_os = "linux")]
 mod linux {
     use std::io;
+    use std::net::SocketAddr;
     use std::time::Duration;
 
     use socket2::{Domain, Protocol, Socket, Type};
@@ -60,6 +72,14 @@ mod linux {
 
         fn multipath_socket(&self, domain: Domain) -> io::Result<Socket> {
             Socket::new(domain, Type::STREAM, Some(Protocol::MPTCP))
+        }
+
+        fn socket_owner(&self, from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+            // A kernel that cannot answer must not look like a system on which everybody is admitted.
+            super::socket_owner::find(from, to).map_err(|error| match error.kind() {
+                io::ErrorKind::Unsupported => io::Error::other(error),
+                _ => error,
+            })
         }
     }
 }
