@@ -4,10 +4,11 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use outrigger_net::check_same_user;
-use tokio::io::{AsyncRead, AsyncWrite};
+use rustix::net::{RecvFlags, recv};
+use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, lookup_host};
 
 /// Connections beyond the gateway's limit wait here, and the kernel may reset any further ones.
@@ -19,20 +20,29 @@ pub(super) enum Listener {
 }
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Is ready once the client has sent something, or has closed the connection.
     fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>>;
 }
 
-impl Stream for TcpStream {
-    fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_read_ready(context)
-    }
+macro_rules! streams {
+    ($($type:ty),*) => {$(
+        impl Stream for $type {
+            fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+                // Tokio may call a socket ready that has nothing to read, as it does after `accept`.
+                let peek = || Ok(recv(self, &mut [0_u8], RecvFlags::PEEK).map(drop)?);
+                loop {
+                    ready!(self.poll_read_ready(context))?;
+                    match self.try_io(Interest::READABLE, peek) {
+                        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                        peeked => return Poll::Ready(peeked),
+                    }
+                }
+            }
+        }
+    )*};
 }
 
-impl Stream for UnixStream {
-    fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_read_ready(context)
-    }
-}
+streams!(TcpStream, UnixStream);
 
 /// Who may use the gateway at a loopback address. The mode of a Unix socket decides for that.
 #[derive(Clone, Copy)]
