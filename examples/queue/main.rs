@@ -67,9 +67,14 @@ async fn serve(node: QueueNode, queue: Queue, client: TcpStream) -> Result<(), E
 /// hosts. An error, such as a lack of file descriptors, must not stop the node.
 async fn accept(port: &TcpListener, plaintext: bool) -> TcpStream {
     loop {
-        match port.accept().await {
-            Ok((client, _)) if plaintext || check_same_user(&client).is_ok() => return client,
-            Ok((_, peer)) => tracing::debug!(%peer, "refusing a client of another user or host"),
+        let admit = |(client, _)| {
+            if plaintext { Ok(client) } else { check_same_user(&client).map(|()| client) }
+        };
+        match port.accept().await.and_then(admit) {
+            Ok(client) => return client,
+            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+                tracing::debug!(%error, "refusing a client")
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a client");
                 sleep(Duration::from_millis(100)).await;

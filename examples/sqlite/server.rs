@@ -34,8 +34,13 @@ pub(crate) fn clients(
     port: &TcpListener,
     plaintext: bool,
 ) -> impl Iterator<Item = io::Result<Socket>> {
-    let is_admitted = move |stream: &TcpStream| plaintext || check_same_user(stream).is_ok();
-    let admitted = port.incoming().filter(move |stream| stream.as_ref().map_or(true, is_admitted));
+    let admit = move |stream: TcpStream| {
+        if plaintext { Ok(stream) } else { check_same_user(&stream).map(|()| stream) }
+    };
+    let is_refusal = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+
+    let checked = port.incoming().map(move |stream| stream.and_then(admit));
+    let admitted = checked.filter(move |stream| !stream.as_ref().is_err_and(is_refusal));
     admitted.map(|stream| stream.inspect(watch_for_silence).map(Socket::from))
 }
 
