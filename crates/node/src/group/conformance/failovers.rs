@@ -117,7 +117,14 @@ impl<'a, S: ReplicatedState, T: PartialEq + Debug> Group<'a, S, T> {
     }
 
     pub(super) fn read(&self, node: &Node<S>) -> Verdict<T> {
-        self.wait_for("a read", || node.blocking().read(ReadLevel::Linearizable, self.observe).ok())
+        let read = |level| node.blocking().read(level, self.observe);
+        self.wait_for("a read", || match read(ReadLevel::Linearizable) {
+            // The node knows that its state differs, and the test is to show how.
+            Err(error) if error.kind() == crate::ErrorKind::CorruptState => {
+                read(ReadLevel::Local).ok()
+            }
+            state => state.ok(),
+        })
     }
 
     /// Repeats `attempt` until it returns a value, but fails at once if a node fails.

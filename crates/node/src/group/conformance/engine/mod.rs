@@ -15,7 +15,7 @@ use outrigger_replica::{ReadLevel, StateStore};
 
 use super::failovers::Group;
 use super::{PATIENCE, Verdict, join, wait_for};
-use crate::{Engine, Node, PrimaryGuard, StoreRef};
+use crate::{Engine, ErrorKind, Node, PrimaryGuard, StoreRef};
 
 type Execute<'a, S> = &'a (dyn Fn(&PrimaryGuard<Engine<S>>, u64) -> Verdict + Sync);
 type EngineGroup<'a, S, T> = Group<'a, Engine<S>, T>;
@@ -102,7 +102,7 @@ impl<S: StateStore, T> Subject<'_, S, T> {
         if !last.is_some_and(|last| last.with_timeout(PATIENCE).wait().is_committed()) {
             return Err("a transaction was not committed".into());
         }
-        Ok(guard.handle().blocking().read(ReadLevel::Linearizable, self.observe)?)
+        guard.handle().blocking().read(ReadLevel::Linearizable, self.observe).map_err(blame)
     }
 
     /// Pauses a transaction in its append, with whatever locks it holds there, and runs
@@ -130,7 +130,7 @@ impl<S: StateStore, T> Subject<'_, S, T> {
     }
 
     fn read(&self, node: &Node<Engine<S>>) -> Verdict<T> {
-        Ok(node.blocking().read(ReadLevel::Linearizable, self.observe)?)
+        node.blocking().read(ReadLevel::Linearizable, self.observe).map_err(blame)
     }
 
     fn read_files(&self, dir: &Path) -> Verdict<T> {
@@ -166,4 +166,12 @@ fn on_primary<S: StateStore + 'static, T: PartialEq + Debug, R>(
 fn has_epoch_ended<S: StateStore + 'static>(guard: &PrimaryGuard<Engine<S>>) -> bool {
     let Ok((store, replica)) = guard.store_and_replica() else { return true };
     StoreRef::last_append(&store, &replica, guard.epoch).is_none()
+}
+
+/// Names the fingerprint if the nodes' own comparison has found a difference before the test's.
+fn blame(error: crate::Error) -> Box<dyn Error + Send + Sync> {
+    match error.kind() {
+        ErrorKind::CorruptState => format!("the fingerprint differs between nodes: {error}").into(),
+        _ => error.into(),
+    }
 }
