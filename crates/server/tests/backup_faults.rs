@@ -195,7 +195,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let mut expand = old.begin("expand four.toml -a");
     let inventory = || Inventory::read(&open(&shared.path().join("prod"))).unwrap();
     let is_moving = |target: Target| {
-        let map = inventory().plan(&target).unwrap().layout.map.unwrap();
+        let map = inventory().plan_nearest(&target).unwrap().layout.map.unwrap();
         map.moves.is_some_and(|progress| progress.moved > 0)
     };
     eventually("the archive has moved rows", || is_moving(Target::Latest));
@@ -210,7 +210,9 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     let was_moving = is_moving(Target::Latest);
     assert!(!was_moving || is_moving(Target::Name("moving".to_owned())));
     let export = "backup export --from file:///backups/prod";
-    old.assert_rows_of(export);
+
+    // The logs of the contents end at different moves, so `latest` itself may be refused.
+    old.assert_rows_of(&format!("{export} --nearest"));
     old.assert_rows_of(&format!("{export} --to moving"));
     let inventory = inventory();
     let ranges = inventory.restorable().into_iter().rev();
@@ -236,7 +238,7 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
 
     let mut new = site(&shared, 4, 4, "");
     new.rows.clone_from(&old.rows);
-    new.ask(RESTORE).ok();
+    new.ask(&format!("{RESTORE} --nearest")).ok();
     new.write(50);
     if was_moving {
         wait_expanded(&new);

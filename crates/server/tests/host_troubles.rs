@@ -306,7 +306,16 @@ fn an_agent_finds_its_instances_and_its_program_again_without_its_small_files() 
 #[test]
 #[ignore = "needs root"]
 fn a_rebuild_by_root_leaves_files_of_the_owner() {
-    let mut cluster = Hosts::cluster(2, 2, KEYS);
+    // The rebuild runs as the owner, whom the primary of this test's user has to admit.
+    let mut cluster = Hosts::new(2, 2, KEYS);
+    cluster.shell("echo 'plaintext = true' | tee -a data/sdw?/etc/agent.toml").ok();
+    for host in 1..=2 {
+        cluster.start_agent(host);
+    }
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.wait_in_sync();
+    cluster.write(200);
+
     cluster.ask("stop --host sdw2 -a").ok();
     cluster.write(20);
     cluster.shell("chmod 755 . && chown -R 65534:65534 data/sdw2").ok();
