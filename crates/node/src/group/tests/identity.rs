@@ -75,7 +75,7 @@ async fn a_bootstrap_that_lacks_a_peer_names_it_and_does_not_happen_later() {
 #[tokio::test]
 async fn a_first_node_that_lost_its_disk_does_not_bootstrap_a_second_group() {
     let group = Group::new(3);
-    let first_node = group.open_content_with_one_copy(0, &group.peers[..1]).await;
+    let first_node = group.open_with_one_copy(0, &group.peers[..1]).await;
     first_node.init().await.unwrap();
     let (second, _third) = (group.open(1).await, group.open(2).await);
     first_node.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
@@ -227,7 +227,7 @@ async fn group_with_a_rolled_back_first_node() -> Group {
     assert_eq!(first_node.write(add("a")).await, Ok(1));
     first_node.shutdown().await.unwrap();
     copy_directory(&path("0"), &path("disk-snapshot"));
-    let first_node = group.open_content_with_one_copy(0, &group.peers[..1]).await;
+    let first_node = group.open_with_one_copy(0, &group.peers[..1]).await;
     let (second, third) = (group.open(1).await, group.open(2).await);
     first_node.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     first_node.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();

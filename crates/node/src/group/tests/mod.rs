@@ -114,7 +114,7 @@ impl Group {
     }
 
     /// Opens a node that lets its pair go on with one copy once it has added a witness.
-    async fn open_content_with_one_copy(&self, at: usize, peers: &[String]) -> Node<Counters> {
+    async fn open_with_one_copy(&self, at: usize, peers: &[String]) -> Node<Counters> {
         let config = NodeConfig::new(self.dir.path().join(at.to_string()), &self.peers[at], peers);
         Node::open(config.with_min_in_sync(1)).await.unwrap()
     }
@@ -614,7 +614,7 @@ async fn an_administrator_can_accept_the_loss_of_a_majority() {
             std::fs::remove_dir_all(group.dir.path().join(at.to_string())).unwrap();
         }
     }
-    let second = group.open_content_with_one_copy(1, &group.peers);
+    let second = group.open_with_one_copy(1, &group.peers);
     let (first, second, third) = tokio::join!(group.open(0), second, group.open(2));
     let unnamed = second.force_primary([&group.peers[0]]).await.unwrap_err();
     assert_eq!(unnamed.kind(), crate::ErrorKind::Refused);
