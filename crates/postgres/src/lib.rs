@@ -1,8 +1,8 @@
 //! `outrigger-pg`: a group of nodes that PostgreSQL takes for a synchronous standby, and that keeps
 //! only its log. It is built on the crate `outrigger` alone.
 //!
-//! docs/operating/postgresql.md is the guide, and also has the safety rules and a map of
-//! the modules.
+//! docs/operating/postgresql.md is the guide, and docs/design/postgresql.md has the safety rules
+//! and a map of the modules.
 #![forbid(unsafe_code)]
 
 mod certificates;
