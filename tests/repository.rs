@@ -10,6 +10,7 @@ use outrigger_replica::internals::RuleCheck;
 
 /// Which of our crates each one may depend on: the arrows of ARCHITECTURE.md.
 const LAYERS: &[(&str, &[&str])] = &[
+    ("input", &[]),
     ("wal", &[]),
     ("net", &["wal"]),
     ("replica", &["net", "wal"]),
@@ -171,7 +172,9 @@ fn arrows_between_crates_run_one_way() {
         for dependency in package["dependencies"].as_array().unwrap() {
             let used = short_name(dependency);
             let is_ours = dependency["path"].is_string();
-            if is_ours && dependency["kind"] != "dev" && !allowed.contains(&used) {
+            // `input` depends on none of our crates, so an arrow from it can close no cycle.
+            let is_allowed = used == "input" || allowed.contains(&used);
+            if is_ours && dependency["kind"] != "dev" && !is_allowed {
                 violations.push(format!("{name} depends on {used}"));
             }
         }

@@ -70,6 +70,7 @@ jobs:
           - { part: crates, build: none }
           - { part: features, build: none }
           - { part: msrv, build: none }
+          - { part: minimum_versions, build: none }
           - { part: openraft, build: none }
           - { part: compare, build: none }
           - { part: sanitize, build: none }

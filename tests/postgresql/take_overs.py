@@ -43,9 +43,10 @@ def a_check_finds_what_would_fail_and_leaves_no_trace():
 
     b.sql("select pg_wal_replay_pause()")
     assert "paused or delayed" in group.take_over(b, "--check", 1)
-    group.shows("must be repeated")
+    group.shows("replay is paused")
     assert b.sql("select pg_is_wal_replay_paused()")
     b.sql("select pg_wal_replay_resume()")
+    group.shows("must be repeated")
 
     assert "can take over" in group.take_over(b, "--check")
     group.ask("state --wait 120")
@@ -53,6 +54,56 @@ def a_check_finds_what_would_fail_and_leaves_no_trace():
     assert not b.sql("select count(*) from pg_replication_slots")
     assert "password=secret" not in b.log()
     writers.commit(5)
+
+
+def a_standby_with_a_lower_limit_than_its_primary_is_reported_and_never_shut_down():
+    group, a, b = protected(size=1)
+    b.follow(a)
+    group.shows("protected", 0)
+
+    # The administrator's pause hides the record that raises the limit until take-over resumes.
+    b.sql("select pg_wal_replay_pause()")
+    a.stop()
+    a.configure(max_locks_per_transaction="500").start()
+    writers = Writers(a).commit().stop()
+    group.shows("max_locks_per_transaction = ")
+    a.kill()
+
+    for options in "--promote", "--promote", "--check":
+        assert "would shut it down" in group.take_over(b, options, 1)
+        assert b.sql("select pg_is_in_recovery()")
+
+    b.stop()
+    group.take_over(b.configure(max_locks_per_transaction="500").start())
+    assert_complete(b, writers)
+
+
+def take_over_despite(blocked):
+    group, a, b = protected(size=1)
+    a.sql("create table report as select generate_series(1, 1000) n")
+    b.configure(max_standby_streaming_delay="-1").follow(a).replays(a.position())
+    report = b.connect()
+    report.cursor().execute("begin isolation level repeatable read; select * from report")
+    bystander = b.connect()
+
+    a.sql(blocked)
+    a.sql("vacuum report")
+    writers = Writers(a).commit().stop()
+    a.kill()
+    run("""echo "default_transaction_isolation = serializable" >>b/postgresql.conf""")
+    b.process.send_signal(signal.SIGHUP)
+
+    group.take_over(b)
+    assert_complete(b, writers)
+    bystander.cursor().execute("select")
+
+
+def a_serializable_standby_takes_over_while_a_report_holds_a_lock():
+    take_over_despite("truncate report")
+
+
+def a_serializable_standby_takes_over_while_a_report_holds_a_snapshot():
+    take_over_despite("delete from report")
 
 
 def a_check_fails_if_the_standby_cannot_log_in_to_the_group():

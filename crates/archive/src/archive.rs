@@ -351,27 +351,6 @@ impl Archive {
 
         Err(ArchiveError::Unavailable(format!("{name} changed during each attempt to replace it")))
     }
-
-    /// Rejects a store that ignores the preconditions of writes, as some S3-compatible stores do.
-    pub(crate) fn check_conditions(&self, name: &str) -> Result<()> {
-        let write =
-            |text: &'static str, condition| self.objects.write(name, text.into(), condition);
-        write("first", Condition::Always)?;
-
-        let (_, outdated) = self.objects.read(name)?.unwrap_or_default();
-        write("second", Condition::Always)?;
-        let is_ignored =
-            write("third", Condition::Absent)? || write("third", Condition::Unchanged(outdated))?;
-
-        // Only retention needs the right to delete.
-        drop(self.objects.delete(vec![name.to_owned()]));
-        if is_ignored {
-            let cause = "the object store ignores If-None-Match or If-Match, so an old primary \
-                         could corrupt the archive; upgrade it, or use another one";
-            return Err(ArchiveError::Config(cause.to_owned()));
-        }
-        Ok(())
-    }
 }
 
 /// Returns the newer sound copy of a manifest, or `None` if it was never written.

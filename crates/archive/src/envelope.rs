@@ -13,8 +13,9 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use outrigger_input::{FileError, read_text};
 use outrigger_wal::Shortage;
-use outrigger_wal::internals::disk::read_key;
+use outrigger_wal::internals::disk::check_key;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
@@ -69,11 +70,15 @@ impl Keys {
         let invalid = |cause: &dyn std::fmt::Display| {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
-        let text = read_key(file).map_err(|cause| match Shortage::of(&cause) {
-            Some(_) => ArchiveError::file(file)(cause),
-            None => invalid(&cause),
+        check_key(file).map_err(|cause| invalid(&cause))?;
+        let text = read_text(file).map_err(|error| match error {
+            FileError::Unreadable { cause, .. } if Shortage::of(&cause).is_some() => {
+                ArchiveError::file(file)(cause)
+            }
+            FileError::Unreadable { cause, .. } => invalid(&cause),
+            FileError::Invalid { cause, .. } => invalid(&cause),
         })?;
-        Self::parse(&String::from_utf8_lossy(&text))
+        Self::parse(&text)
             .ok_or_else(|| invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`"))
     }
 

@@ -95,6 +95,14 @@ impl ArchiveError {
         Self::Corrupt { object: object.to_owned(), cause: cause.into() }
     }
 
+    /// An object in cold storage counts as lost, so that a new snapshot replaces what needs it.
+    #[cfg(any(test, feature = "directory"))]
+    pub(crate) fn cold(object: &str) -> Self {
+        let cause =
+            "is in cold storage (restore it there, and remove the lifecycle rule that moved it)";
+        Self::corrupt(object, cause)
+    }
+
     pub(crate) fn local(cause: impl std::fmt::Display) -> Self {
         Self::Local(cause.to_string())
     }

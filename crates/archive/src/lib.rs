@@ -43,6 +43,7 @@ mod migration;
 mod objects;
 mod options;
 mod owner;
+mod probe;
 mod redact;
 mod replica_source;
 mod restore;
@@ -58,6 +59,7 @@ mod tests;
 #[expect(missing_docs, reason = "internal")]
 mod timeline;
 mod uploader;
+mod url;
 mod verification;
 mod worker;
 
@@ -81,12 +83,13 @@ pub mod internals {
     pub use crate::health::Health;
     pub use crate::inventory::{Inventory, Plan, ShardPlan, ShardSummary};
     pub use crate::maintenance::Maintenance;
-    pub use crate::objects::{Condition, Objects, Version};
+    pub use crate::objects::{Condition, Listed, Objects, Version};
     pub use crate::options::ArchiveOptions;
     pub use crate::replica_source::confirmed_position;
     pub use crate::source::{Source, View};
     pub use crate::timeline::Position;
     pub use crate::uploader::Uploader;
+    pub use crate::url::ArchiveUrl;
     pub use crate::verification::{Verification, verify};
 
     #[cfg(feature = "testing")]

@@ -11,6 +11,7 @@ use outrigger_wal::Lsn;
 use crate::archive::{Archive, ObjectRef, Rule, name_hash};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
+use crate::objects::Listed;
 use crate::options::ArchiveOptions;
 use crate::retention::expire;
 use crate::snapshot;
@@ -224,7 +225,7 @@ impl Maintenance {
         let mut garbage = Vec::new();
         for kind in ["log", "state", "index"] {
             let directory = format!("{}/{kind}", Manifest::directory(manifest.shard));
-            self.archive.objects.list(&directory, &mut |name, _| {
+            self.archive.objects.list(&directory, &mut |Listed { name, .. }| {
                 let is_old = Manifest::series_of(&name).is_some_and(|series| {
                     needed.protected_series < series && series < manifest.series
                 });

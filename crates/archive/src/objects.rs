@@ -30,6 +30,17 @@ pub enum Condition {
     Unchanged(Version),
 }
 
+/// An object in a listing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Listed {
+    /// Its name.
+    pub name: String,
+    /// Its size.
+    pub bytes: u64,
+    /// When it was written, in seconds since 1970; 0 if the store does not tell.
+    pub written_at: i64,
+}
+
 /// An object store. Reads see the latest write, but listings may lag.
 ///
 /// A request that fails may still take effect at any later time, even twice.
@@ -46,9 +57,17 @@ pub trait Objects: Send + Sync {
         names.iter().map(|(name, _)| Ok(self.read(name)?.map(|(bytes, _)| bytes))).collect()
     }
 
-    /// Passes the name and the size in bytes of every object below a directory to `found`, possibly
-    /// more than once.
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()>;
+    /// Passes every object below a directory to `found`, possibly more than once.
+    fn list(&self, directory: &str, found: &mut dyn FnMut(Listed)) -> Result<()>;
+
+    /// Returns those of the objects that are in cold storage, and so are listed but cannot be read.
+    /// It transfers next to nothing of them.
+    fn find_cold<'a>(&self, _names: &[&'a str]) -> Result<Vec<&'a str>> {
+        Ok(Vec::new())
+    }
+
+    /// Waits until a name that has just been written may be written again.
+    fn pause_before_rewrite(&self) {}
 
     /// Deletes objects. It is not an error if one is missing.
     fn delete(&self, names: Vec<String>) -> Result<()>;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
 use crate::objects::MAX_OBJECT_BYTES;
-use crate::redact;
+use crate::url;
 
 /// The limit of [`ArchiveOptions::index_entries`].
 pub(crate) const MAX_LOG_INDEX_ENTRIES: usize = 4096;
@@ -38,40 +38,8 @@ impl Location {
     /// store. Neither repeats a password of the URL.
     #[doc(hidden)]
     pub fn check(&self) -> Result<()> {
-        self.check_url()?;
+        url::check(&self.url)?;
         self.check_key_file()
-    }
-
-    fn check_url(&self) -> Result<()> {
-        let invalid =
-            |reason| Err(ArchiveError::Config(format!("{:?} {reason}", redact::url(&self.url))));
-        match self.url.split_once("://") {
-            Some(("file", path)) if path.len() > 1 && path.starts_with('/') => {}
-            Some((scheme @ ("s3" | "gs" | "az"), rest)) if !rest.is_empty() => {
-                // The URL is stored, logged and shown. Only Azure has a use for `@`, in
-                // `CONTAINER@ACCOUNT`.
-                let bucket = rest.split('/').next().unwrap_or_default();
-                let has_user = bucket.contains(':') || (bucket.contains('@') && scheme != "az");
-                if has_user || rest.contains('?') {
-                    return invalid(
-                        "must not contain a user, a password, a port or a query; give \
-                         credentials and the endpoint in the environment",
-                    );
-                }
-
-                if !cfg!(feature = "cloud") {
-                    return Err(ArchiveError::NeedsCloud { url: redact::url(&self.url) });
-                }
-            }
-            _ => {
-                return invalid(
-                    "is not the URL of an archive; use file:///DIRECTORY, s3://BUCKET/PREFIX, \
-                     gs:// or az://",
-                );
-            }
-        }
-
-        Ok(())
     }
 
     fn check_key_file(&self) -> Result<()> {

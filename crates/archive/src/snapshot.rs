@@ -1,7 +1,7 @@
 //! Archived snapshots, which hold the files of a store as content-addressed chunks.
 //!
 //! A chunk is not uploaded again if any file of the previous snapshot contains it, or if an
-//! interrupted attempt has already uploaded it.
+//! interrupted attempt has already uploaded it, unless it has since moved to cold storage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +12,7 @@ use crate::archive::{Archive, ObjectRef};
 use crate::chunker::Chunker;
 use crate::document::Flaw;
 use crate::error::{ArchiveError, Result};
+use crate::listing::ColdSearch;
 use crate::manifest::Manifest;
 use crate::timeline::Snapshot;
 
@@ -33,7 +34,8 @@ pub(crate) fn upload(
     let mut known = previous_chunks(archive, manifest)?;
 
     // An earlier attempt may have uploaded most of the state.
-    let listing = archive.listing(&format!("{}/state", Manifest::directory(manifest.shard)))?;
+    let directory = format!("{}/state", Manifest::directory(manifest.shard));
+    let listing = archive.readable_listing(&directory, ColdSearch::All)?;
     known.retain(|_, object| listing.has_complete(object));
 
     let mut uploaded = BTreeSet::new();

@@ -26,15 +26,24 @@ impl Time {
         Self(since.as_micros().try_into().unwrap_or(u64::MAX))
     }
 
-    /// Parses a time with its zone, in the form of RFC 3339 or as PostgreSQL prints it.
+    /// Parses a time with its zone, as RFC 3339, PostgreSQL, systemd, `date` or HTTP write it.
     fn parse(text: &str) -> Option<Self> {
-        let zoned = match text.strip_suffix("UTC") {
-            Some(time) => format!("{time}Z"),
-            None => text.to_owned(),
-        };
+        const FORMATS: [&str; 8] = [
+            "%FT%T%.f%#z",
+            "%F %T%.f%#z",
+            "%FT%R%#z",
+            "%F %R%#z",
+            "%Y%m%dT%H%M%S%#z",
+            "%a %F %T%.f%#z",
+            "%a %b %e %T%#z %Y",
+            "%a, %d %b %Y %T%#z",
+        ];
 
+        // Other names of zones are ambiguous: CST is in America and in China. And `UTC+1` is not
+        // replaced, because POSIX and PostgreSQL count it westwards.
+        let zoned = text.replace("UTC", "Z").replace("GMT", "Z");
         let parse = |format| chrono::DateTime::parse_from_str(&zoned, format).ok();
-        let time = ["%FT%T%.f%#z", "%F %T%.f%#z"].into_iter().find_map(parse)?;
+        let time = FORMATS.into_iter().find_map(parse)?;
         u64::try_from(time.timestamp_micros()).ok().map(Self)
     }
 
@@ -89,17 +98,19 @@ impl FromStr for Target {
     type Err = ArchiveError;
 
     fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim();
         if text == "latest" {
             return Ok(Self::Latest);
         }
-        if !text.starts_with(|c: char| c.is_ascii_digit()) {
+        if !text.starts_with(|c: char| c.is_ascii_digit()) && !text.contains(':') {
             Self::check_name(text)?;
             return Ok(Self::Name(text.to_owned()));
         }
 
         Time::parse(text).map(Self::Time).ok_or_else(|| {
             ArchiveError::Config(format!(
-                "{text:?} is not a time with a zone, such as 2026-03-01T09:30:00Z or \
+                "{text:?} cannot be read as a time; give a date from 1970 on, the time of day, and \
+                 the zone as UTC or as an offset, as in 2026-03-01T09:30:00Z or \
                  \"2026-03-01 10:30:00+01\""
             ))
         })
@@ -146,7 +157,26 @@ mod tests {
             assert_eq!(text.parse::<Target>().unwrap(), time, "{text}");
         }
 
-        assert!("2026-03-01T09:30:00Z".parse::<Target>().is_ok());
+        for text in [
+            "2026-03-01T09:30:00Z\r\n",
+            "2026-03-01 09:30:00 GMT",
+            "2026-03-01T09:30Z",
+            "2026-03-01 10:30 +0100",
+            "20260301T093000Z",
+            "Sun 2026-03-01 09:30:00 UTC",
+            "Sun Mar  1 09:30:00 UTC 2026",
+            "Sun, 01 Mar 2026 09:30:00 GMT",
+        ] {
+            assert_eq!(text.parse::<Target>().unwrap().to_string(), "2026-03-01T09:30:00.000000Z");
+        }
+        for text in
+            ["Mon 2026-03-01 09:30:00 UTC", "2026-03-01 09:30 CST", "2026-03-01 09:30 UTC+1"]
+        {
+            assert!(
+                text.parse::<Target>().unwrap_err().to_string().contains("as a time"),
+                "{text}"
+            );
+        }
         for text in ["2026-03-01 09:30:00", "1969-01-01T00:00:00Z", "", "../a", "last tuesday"] {
             assert!(text.parse::<Target>().is_err(), "{text}");
         }

@@ -18,7 +18,7 @@ use crate::archive::{Archive, ObjectRef, name_hash};
 use crate::cluster_manifest::RestorePoint;
 use crate::error::{ArchiveError, Result};
 use crate::inventory::{Inventory, ShardPlan};
-use crate::listing::Listing;
+use crate::listing::{ColdSearch, Listing};
 use crate::log_reader::for_each_block;
 use crate::manifest::Manifest;
 use crate::restore::{self, OpenStore};
@@ -70,9 +70,9 @@ impl Inventory {
 /// Which log objects and chunks are read. Manifests and indexes always are.
 #[derive(Clone, Copy)]
 pub(crate) enum Depth<'a> {
-    /// Only objects that are missing from the listing or have the wrong size there, and those whose
-    /// name hashes are given. A store may list what it refuses to serve, so one small, old object
-    /// of each kind is read as well.
+    /// Only objects that are missing from the listing, have the wrong size there or are in cold
+    /// storage, and those whose name hashes are given. A store may list what it refuses to serve, so
+    /// one small, old object of each kind is read as well.
     Existence {
         suspects: &'a BTreeSet<u64>,
     },
@@ -99,7 +99,8 @@ pub(crate) fn check(
             check_points(&sound.cluster.points, manifest, &mut found);
             let mut trusted = Listing::default();
             if let Depth::Existence { suspects } = depth {
-                trusted = archive.listing(&Manifest::directory(manifest.shard))?;
+                let directory = Manifest::directory(manifest.shard);
+                trusted = archive.readable_listing(&directory, ColdSearch::Oldest)?;
                 for suspect in suspects {
                     trusted.remove(*suspect);
                 }

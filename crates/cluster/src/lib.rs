@@ -80,21 +80,21 @@ pub mod internals {
         ClusterSettings, LAYOUT, MirroringPolicy, RESTORED_EPOCH, RESTORED_SHARDS, listed_settings,
         settings_table,
     };
-    pub use crate::config::{
-        AgentConfig, ClusterConfig, ConfigFile, InstanceConfig, describe_archive_error, key_help,
-        read_config,
-    };
+    pub use crate::config::{AgentConfig, ClusterConfig, InstanceConfig, describe_archive_error};
     pub use crate::coordinator::{
         Action, AlarmKind, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event,
         Input, first_voters,
     };
     pub use crate::daemon::agent::reload::check_reload;
     pub use crate::daemon::agent::run_agent;
+    pub use crate::daemon::arguments::{
+        ProcessArgs, ProgressStyle, RebuildArgs, SegmentCommand, StartArgs,
+    };
     pub use crate::daemon::coordinator::run_coordinator;
     pub use crate::daemon::exit_report::{is_child_of_agent, requested_exit_report};
-    pub use crate::daemon::instance::{run_instance, short_id};
+    pub use crate::daemon::instance::short_id;
     pub use crate::daemon::monitoring::{ClusterReport, HISTORY_ENTRIES, cluster_report};
-    pub use crate::daemon::rebuild::run_rebuild;
+    pub use crate::daemon::segment_main::{InstanceProgram, run_segment};
     pub use crate::daemon::signals::{Signals, Stop, die_with};
     pub use crate::daemon::{EVENT_TARGET, INIT_VARIABLE, StartMode};
     pub use crate::failover::detect::{
@@ -130,8 +130,9 @@ pub mod internals {
             ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, FailedReload,
             HeartbeatSecret, HostState, Incident, InstanceCondition, InstanceState, Journal,
             LossPolicy, OperationId, OperationState, Outcome, PlannedRecovery, ReadId, RecoverMode,
-            Replacement, ReplicaPlan, ReplicaState, Request, ShardCondition, ShardLocation,
-            ShardState, Subject, Task, VoteState, VoteStatus,
+            Replacement, ReplicaExtent, ReplicaName, ReplicaPlan, ReplicaState, Request,
+            ShardCondition, ShardLocation, ShardProblem, ShardState, Subject, Task, VoteState,
+            VoteStatus,
         };
     }
 

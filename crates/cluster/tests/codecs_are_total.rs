@@ -285,6 +285,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
         |((shard, log, segment_bytes, version), epoch, primary, replicas, note)| ShardState {
             condition: ShardCondition::Changing,
             note,
+            problems: Vec::new(),
             shard: ShardId(shard),
             log: LogId(log),
             segment_bytes,

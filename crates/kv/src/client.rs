@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_input::AddressList;
 use outrigger_net::Tls;
 use outrigger_net::internals::Backoff;
 use outrigger_net::internals::rpc::{PendingResponse, RpcConnection, Service};
@@ -240,9 +241,14 @@ impl Client {
     /// Creates a client with a random id. It connects at its first request.
     ///
     /// # Errors
-    /// If the system has no random numbers.
+    /// If an address is not `host:port`, or the system has no random numbers.
     pub fn new(options: ClientOptions) -> Result<Self, outrigger_node::Error> {
-        let connector = Connector::new(options.coordinators, options.route, options.tls);
+        let coordinators = options.coordinators.iter().map(|list| AddressList::parse_remote(list));
+        let coordinators = coordinators.collect::<Result<Vec<_>, _>>().map_err(|cause| {
+            outrigger_node::Error::new(outrigger_node::ErrorKind::Config, cause)
+        })?;
+
+        let connector = Connector::new(coordinators.concat(), options.route, options.tls);
         let link = Link {
             connector,
             connection: Mutex::default(),

@@ -23,10 +23,14 @@ pub fn to_export_line(key: &[u8], value: &[u8]) -> String {
     // A byte order mark counts as special, because many programs drop it when they read text.
     let is_special = |character: char| character.is_control() || character == '\u{FEFF}';
     let plain = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.contains(is_special));
-    match plain(key).zip(plain(value)) {
-        Some((key, value)) => format!("{key}\t{value}"),
-        None => row_to_json(key, value).to_string(),
-    }
+    let line = plain(key).zip(plain(value)).map(|(key, value)| format!("{key}\t{value}"));
+    line.filter(|line| !is_header_line(line)).unwrap_or_else(|| row_to_json(key, value).to_string())
+}
+
+/// Returns whether a line could be the header of a table with tabs, rather than a row.
+#[must_use]
+pub fn is_header_line(line: &str) -> bool {
+    line.split_once('\t').is_some_and(|(key, _)| key.trim_matches('"').eq_ignore_ascii_case("key"))
 }
 
 /// Returns the key and the value in a line of either form.

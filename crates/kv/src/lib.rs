@@ -43,7 +43,7 @@ pub use protocol::{
 pub mod internals {
     pub use crate::application::{open_application, open_store, start_router, store_opener};
     pub use crate::buckets::{Buckets, MapVersion};
-    pub use crate::export::{parse_export_line, row_to_json, to_export_line};
+    pub use crate::export::{is_header_line, parse_export_line, row_to_json, to_export_line};
     pub use crate::lsm::{LsmOptions, LsmStore};
     pub use crate::protocol::{Answer, MAX_ROWS, ReplicaJoin, Request, Status};
     pub use crate::store::{

@@ -94,8 +94,7 @@ pub mod internals {
     pub use crate::transport::{
         Backoff, ConnectionId, Dialer, ExpectedPeers, Listener, OnEvent, Outbox, OutboxFull,
         PeerEvent, Port, ReceivePermit, Resolver, Side, TransportConfig, connect_to_any,
-        connect_to_any_with, dial, first_success, join_address, redial_delay, run_connection,
-        run_tcp_connection, split_address,
+        connect_to_any_with, dial, first_success, redial_delay, run_connection, run_tcp_connection,
     };
 
     pub mod rpc {

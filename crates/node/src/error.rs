@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use outrigger_input::FileError;
 use outrigger_replica::internals::ConfigError;
 use outrigger_replica::internals::generation::LogFilesError;
 use outrigger_replica::{ControlError, ReplicaError, StoreError, VolumeError};
@@ -266,6 +267,16 @@ const fn store_kind(error: &StoreError) -> ErrorKind {
         | StoreError::UnknownFormat { .. } => ErrorKind::NewerFormat,
         StoreError::UnreadableSnapshot { .. } => ErrorKind::UnreadableSnapshot,
         _ => ErrorKind::InvalidData,
+    }
+}
+
+#[doc(hidden)]
+impl From<FileError> for Error {
+    fn from(error: FileError) -> Self {
+        match error {
+            FileError::Unreadable { path, cause } => Self::file("cannot be read", &path, cause),
+            FileError::Invalid { .. } => Self::new(ErrorKind::Config, error),
+        }
     }
 }
 

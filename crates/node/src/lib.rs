@@ -112,13 +112,12 @@ pub mod internals {
 
     pub mod settings {
         pub use crate::settings::{
-            DAY, Setting, SettingError, SettingValue, Settings, closest, deserialize, millis,
-            serialize,
+            DAY, Setting, SettingError, SettingValue, Settings, deserialize, millis, serialize,
         };
         #[cfg(feature = "archive")]
         pub use crate::settings::{
-            archive_interval, archive_keep, archive_keep_snapshots, archive_options,
-            archive_retention, parse_retention,
+            Retention, archive_interval, archive_keep, archive_keep_snapshots, archive_options,
+            parse_retention,
         };
     }
 }

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use outrigger_input::PemFile;
 use rustls::client::verify_server_cert_signed_by_trust_anchor as verify_chain;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error, RootCertStore};
@@ -43,5 +43,5 @@ fn end_before(file: &Path, horizon: UnixTime) -> Option<u64> {
             _ => None,
         }
     };
-    CertificateDer::pem_file_iter(file).ok()?.map_while(Result::ok).filter_map(end).min()
+    PemFile::read(file).ok()?.certificates().ok()?.into_iter().filter_map(end).min()
 }

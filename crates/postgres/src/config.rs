@@ -1,77 +1,100 @@
-//! The file of a node. docs/operating/postgresql.md explains its keys.
+//! The file of a node. The reference of its keys in docs/operating/settings.md is generated from here.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use outrigger::NodeConfig;
-use serde::Deserialize;
+use outrigger_input::{
+    Address, ConfigFile, Format, InvalidKey, Table, parse_config, read_text, split_address, table,
+};
+use serde::{Deserialize, Deserializer};
 
 use crate::log::WhenFull;
+use crate::protocol::{Endpoint, Environment};
 use crate::rules::Rule;
 use crate::version;
-
-/// `retain_bytes` is a setting of the library, whose log only repeats what the segments hold.
-const DEFAULTS: &str = "name = 'outrigger'
-    max_log_bytes = 8_589_934_592
-    when_full = 'wait'
-    retain_bytes = 0";
 
 /// Commands that are commonly used to switch an archive off. The group would treat the log as
 /// archived, and would not report standbys that can no longer get it.
 const DUMMY_COMMANDS: [&str; 7] = ["", ":", "true", "/bin/true", "/usr/bin/true", "exit 0", "cd ."];
 
-#[derive(Deserialize)]
-pub(crate) struct Config {
-    /// A connection string with every server that can be the primary.
-    pub(crate) postgresql: String,
-    /// The group's name as a standby, and that of its replication slot.
-    pub(crate) name: String,
-    pub(crate) archive_command: Option<String>,
-    /// The budget for PostgreSQL's segments on each node.
-    pub(crate) max_log_bytes: u64,
-    pub(crate) when_full: WhenFull,
-    /// The address of `/metrics` and `/health`.
-    pub(crate) metrics: Option<String>,
-    /// The directory with the certificate that commands use.
-    pub(crate) admin_tls: Option<PathBuf>,
-    #[serde(flatten)]
-    pub(crate) node: NodeConfig,
+table! {
+    pub(crate) struct Config {
+        /// A connection string or URI that lists every server that can become the primary. Spell the
+        /// servers identically on all nodes.
+        pub(crate) postgresql: String;
+        /// The group's standby name, and the name of its replication slot.
+        pub(crate) name: String = "outrigger".to_owned();
+        /// The shell command that archives a finished file.
+        pub(crate) archive_command: Option<String>;
+        /// The most WAL that a node keeps, in bytes. It keeps at least two segments.
+        pub(crate) max_log_bytes: u64 = 8 << 30;
+        /// What a group without an archive does when the WAL that a standby lacks reaches
+        /// `max_log_bytes`: commits wait, or that WAL is discarded.
+        pub(crate) when_full: WhenFull = WhenFull::Wait;
+        /// How many bytes of the internal log are retained for an absent node; by default a quarter
+        /// of `max_log_bytes`, but at least `max_apply_lag_bytes`.
+        slot_max_bytes: Option<u64>;
+        /// The plain HTTP address for `/metrics`, `/health`, `/ready` and `/primary`.
+        pub(crate) metrics: Option<String> as Option<Address>;
+        /// The directory with the certificate that commands such as `state` use.
+        pub(crate) admin_tls: Option<PathBuf>;
+    }
+    flatten {
+        pub(crate) node: NodeConfig = node_defaults();
+    }
+}
+
+fn node_defaults() -> NodeConfig {
+    let mut node = NodeConfig::defaults();
+    // The library's log only repeats what the segments hold.
+    node.settings.retain_bytes = 0;
+    node
+}
+
+impl Format for WhenFull {
+    type Value = Self;
+
+    fn unit() -> String {
+        "one of `wait` `discard`".to_owned()
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Self::deserialize(input)
+    }
+
+    fn show(choice: &Self) -> String {
+        format!("\"{choice:?}\"").to_lowercase()
+    }
 }
 
 impl Config {
     pub(crate) fn read(path: &Path) -> Result<Self> {
-        let context = || format!("cannot use {}", path.display());
-        let text = std::fs::read_to_string(path).with_context(context)?;
-        Self::parse(&text).with_context(context)
+        parse_config::<Self>(path, &read_text(path)?)?.complete()
     }
 
+    #[cfg(test)]
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        let mut table: toml::Table = DEFAULTS.parse()?;
-        table.extend(text.parse::<toml::Table>()?);
-        let has_slot_limit = table.contains_key("slot_max_bytes");
-        for (key, value) in table.iter().filter(|(key, _)| key.ends_with("_bytes")) {
-            ensure!(value.is_integer(), "`{key}` must be a number of bytes, without a unit");
-        }
+        parse_config::<Self>(Path::new("node.toml"), text)?.complete()
+    }
 
-        let mut config: Self = table.try_into()?;
-        config.validate()?;
-
-        let node = &mut config.node;
+    /// Fills in the settings of the library that follow from ours.
+    fn complete(mut self) -> Result<Self> {
+        let node = &mut self.node;
         node.data_dir = std::path::absolute(&node.data_dir)?;
         node.command_version = version::COMMANDS;
 
         // A mirror that has been away for longer fetches the segments instead of the library's log.
         // A mirror that merely lags never has to, however small the budget is.
-        if !has_slot_limit {
-            node.settings.slot_max_bytes = (config.max_log_bytes / 4).max(node.max_apply_lag_bytes);
-        }
+        let slot_max_bytes = (self.max_log_bytes / 4).max(node.max_apply_lag_bytes);
+        node.settings.slot_max_bytes = self.slot_max_bytes.unwrap_or(slot_max_bytes);
 
         // With a witness the library would go on with one copy, which may share a host with
         // PostgreSQL's primary. Any group can be given a witness later.
         if Rule::TwoCopies.holds() {
             node.min_in_sync.get_or_insert(2);
         }
-        Ok(config)
+        Ok(self)
     }
 
     /// Returns the space that a node may take beyond `max_log_bytes`.
@@ -87,50 +110,51 @@ impl Config {
             .saturating_add(settings.slot_max_bytes)
             .saturating_add(settings.retain_bytes)
     }
+}
 
-    fn validate(&self) -> Result<()> {
+impl ConfigFile for Config {
+    fn check(&self) -> Result<(), InvalidKey> {
+        let Self { name, node, .. } = self;
+        let require = |holds: bool, key, cause| {
+            if holds { Ok(()) } else { Err(InvalidKey::new(key, cause)) }
+        };
+
+        // Commands read this file too, and their environment is not the node's.
+        Endpoint::parse_in(&self.postgresql, Environment::new())
+            .map_err(|error| InvalidKey::new("postgresql", format_args!("{error:#}")))?;
+
         // The name goes into queries as it is, and PostgreSQL allows no others for a replication
         // slot.
-        let is_plain =
-            self.name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-        let has_valid_length = (1..50).contains(&self.name.len());
-        ensure!(is_plain && has_valid_length, "`name` must be 1 to 49 of a-z, 0-9 and _");
+        let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
+        let is_valid = is_plain && (1..50).contains(&name.len());
+        require(is_valid, "name", "must be 1 to 49 of a-z, 0-9 and _")?;
 
-        if let Some(command) = &self.archive_command {
-            ensure!(
-                !DUMMY_COMMANDS.contains(&command.trim()),
-                "`archive_command = {command:?}` archives nothing, so log that a standby needs \
-                 could be lost unnoticed; remove the key if you have no archive"
-            );
+        require(
+            self.archive_command.as_ref().is_none_or(|it| !DUMMY_COMMANDS.contains(&it.trim())),
+            "archive_command",
+            "this command archives nothing, so log that a standby needs could be lost unnoticed; \
+             remove the key if you have no archive",
+        )?;
+
+        let is_filled_in = !node.address.starts_with("HOST:");
+        require(is_filled_in, "address", "replace HOST by this host's name in `peers`")?;
+        for peer in &node.peers {
+            client_address(peer).map_err(|error| InvalidKey::new("peers", error))?;
         }
 
-        ensure!(
-            !self.node.address.starts_with("HOST:"),
-            "replace HOST in `address` by this host's name in `peers`"
-        );
-
         // The library allows plaintext on loopback. We do not, because the log contains every row.
-        ensure!(
-            self.node.tls.is_some() || self.node.plaintext,
-            "set `tls`, or else `plaintext = true`"
-        );
+        require(node.tls.is_some() || node.plaintext, "tls", "set it, or else `plaintext = true`")?;
 
         // The commands and PostgreSQL's standbys present certificates of such a directory.
-        ensure!(
-            self.node.tls.as_ref().is_none_or(|tls| tls.directory().is_some()),
-            "`tls` must be the directory with this host's certificate"
-        );
-        Ok(())
+        let is_directory = node.tls.as_ref().is_none_or(|tls| tls.directory().is_some());
+        require(is_directory, "tls", "must be the directory with this host's certificate")
     }
 }
 
 /// Returns the host and port at which the node of this address speaks PostgreSQL's protocol.
 /// That port is the one after the node's own.
 pub(crate) fn client_address(node: &str) -> Result<(&str, u16)> {
-    let invalid = || format!("{node} is not of the form HOST:PORT");
-    let (host, port) = node.rsplit_once(':').with_context(invalid)?;
-    let node_port: u16 = port.parse().ok().with_context(invalid)?;
-    let client_port = node_port.checked_add(1).with_context(invalid)?;
-
-    Ok((host.trim_matches(['[', ']']), client_port))
+    split_address(node)
+        .and_then(|(host, port)| Some((host, port.checked_add(1)?)))
+        .with_context(|| format!("{node} is not host:port with room for the next port"))
 }

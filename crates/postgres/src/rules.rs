@@ -1,4 +1,4 @@
-//! The safety rules, which docs/operating/postgresql.md explains. Tests switch each one off to
+//! The safety rules, which docs/design/postgresql.md explains. Tests switch each one off to
 //! show what it prevents; in the program they always hold.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -87,7 +87,9 @@ impl Store {
             self.unsynced.lock().insert(path);
         }
 
-        if let Command::Append { position, bytes, .. } = command {
+        if let Command::Append { position, bytes, .. }
+        | Command::AppendByMagic { position, bytes, .. } = command
+        {
             self.write_segments(&dir, &log.source, *position, bytes)?;
         }
         Ok(())

@@ -5,7 +5,7 @@
 //!
 //! | code | meaning |
 //! |---|---|
-//! | 0 | success, a dry run, or a reader that has closed the pipe |
+//! | 0 | success, or a dry run |
 //! | 1 | the result is wrong or incomplete, so the command may have changed something |
 //! | 2 | any other error; clap uses it too, for a malformed command line |
 //! | 130 | the command was interrupted |
@@ -16,6 +16,7 @@ use std::{fmt, io};
 
 use outrigger_archive::ArchiveError;
 use outrigger_cluster::internals::describe_archive_error;
+use outrigger_input::FileError;
 use outrigger_node::Error as LibraryError;
 use outrigger_wal::Lsn;
 use outrigger_wal::internals::disk::LockError;
@@ -51,9 +52,6 @@ pub enum Error {
     /// A call of the library has failed.
     #[error(transparent)]
     Library(#[from] LibraryError),
-    /// The reader has closed our output. This has no message.
-    #[error("the output was closed")]
-    OutputClosed,
     /// A dry run has shown its plan. This is no failure, and has no message.
     #[error("this is a dry run")]
     DryRun,
@@ -214,7 +212,7 @@ impl Error {
 
     /// Returns the message to print, or `None` if the command ends silently.
     pub fn message(&self) -> Option<String> {
-        if matches!(self, Self::OutputClosed | Self::DryRun) {
+        if matches!(self, Self::DryRun) {
             return None;
         }
 
@@ -227,12 +225,18 @@ impl Error {
     /// Returns the exit code of the process.
     pub fn exit_code(&self) -> ExitCode {
         match self {
-            Self::OutputClosed | Self::DryRun => ExitCode::SUCCESS,
+            Self::DryRun => ExitCode::SUCCESS,
             Self::Interrupted { .. } => ExitCode::from(130),
             Self::Partial(_) => ExitCode::from(1),
             Self::Log { error, .. } if error.is_corruption() => ExitCode::from(1),
             _ => ExitCode::from(2),
         }
+    }
+}
+
+impl From<FileError> for Error {
+    fn from(error: FileError) -> Self {
+        Self::Library(error.into())
     }
 }
 
@@ -259,6 +263,6 @@ mod tests {
     fn a_message_is_one_line_whatever_its_cause_holds() {
         let error = Error::config("a.toml", 3, "bad\n  |\n3 | x\n");
         assert_eq!(error.message().unwrap(), "a.toml: line 3: bad; |; 3 | x");
-        assert!(Error::OutputClosed.message().is_none());
+        assert!(Error::DryRun.message().is_none());
     }
 }

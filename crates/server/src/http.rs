@@ -16,11 +16,11 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use outrigger_wal::internals::disk::read_key;
+use outrigger_input::PemFile;
+use outrigger_wal::internals::disk::check_key;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -149,24 +149,26 @@ struct Certificate {
 impl Certificate {
     fn read(file: &Path) -> io::Result<Self> {
         let name = file.display();
-        let pem = read_key(file).map_err(|cause| io::Error::other(format!("{name}: {cause}")))?;
+        check_key(file).map_err(|cause| io::Error::other(format!("{name}: {cause}")))?;
 
         let advice = "`metrics_tls` needs a PEM file with a certificate and its key";
-        Self::parse(&pem).map_err(|cause| io::Error::other(format!("{name}: {cause}; {advice}")))
+        Self::load(file).map_err(|cause| io::Error::other(format!("{cause}; {advice}")))
     }
 
-    fn parse(pem: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
-        let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
-        let key = PrivateKeyDer::from_pem_slice(pem)?;
+    fn load(file: &Path) -> Result<Self, Box<dyn std::error::Error>> {
+        let pem = PemFile::read(file)?;
+        let chain = pem.certificates()?;
+        let own = chain[0].clone();
 
         #[expect(deprecated, reason = "the provider that the cluster's connections use")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_single_cert(chain, key)?;
+            .with_single_cert(chain, pem.key()?)
+            .map_err(|cause| format!("{}: {cause}", file.display()))?;
 
-        Ok(Self { acceptor: Arc::new(config).into(), own: CertificateDer::from_pem_slice(pem)? })
+        Ok(Self { acceptor: Arc::new(config).into(), own })
     }
 
     fn is_valid_for(&self, name: &str) -> bool {

@@ -39,6 +39,12 @@ pub type Allocator = MiMalloc;
 /// Runs the command line.
 #[must_use]
 pub fn main() -> ExitCode {
+    // Process 1 of a container gets no signal that it does not handle, and must reap all orphans. So
+    // it only does that, and runs the command as its child. The runtime decides when to kill both.
+    if let Err(cause) = pid1::Pid1Settings::new().timeout(std::time::Duration::MAX).launch() {
+        return report(Err(Error::system("cannot run as process 1", cause, "use an init")));
+    }
+
     // `parse` would add the usage to the error of a certificate that cannot be loaded.
     let arguments = cli::Arguments::from_arg_matches(&cli::command().get_matches());
     report(cli::run(arguments.unwrap_or_else(|error| error.exit())))

@@ -1,12 +1,16 @@
 //! Everything that the commands print.
 //!
-//! If the reader closes its end, a command that prints its result ends with
-//! [`Error::OutputClosed`]; other output is dropped. Lines are never split. Logs go through
-//! `tracing` to standard error. A thread writes them, so a log that hangs stops nothing else.
+//! Output that fails never decides how a command ends, so a check keeps its verdict and a change is
+//! completed. The exception is a command that [has no other result](is_the_result). Lines are never
+//! split. Logs go through `tracing` to standard error. A thread writes them, so a log that hangs
+//! stops nothing else.
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use outrigger_input::LogLevel;
+use outrigger_kv::internals::{row_to_json, to_export_line};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
@@ -26,6 +30,38 @@ const MAX_WAITING_LOG_LINES: usize = 4096;
 
 static LOG_THREAD: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
+static IS_THE_RESULT: AtomicBool = AtomicBool::new(false);
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+
+/// Declares that this command does nothing but print. It then fails if its output cannot be
+/// written, unless the reader has left, as `head` does.
+pub(crate) fn is_the_result() {
+    IS_THE_RESULT.store(true, Ordering::Relaxed);
+}
+
+/// Returns whether standard output has failed, so that everything further is dropped.
+pub(crate) fn has_failed() -> bool {
+    HAS_FAILED.load(Ordering::Relaxed)
+}
+
+/// Runs a write to standard output, and decides what its failure means.
+fn write(attempt: impl FnOnce() -> io::Result<()>) -> Result<(), Error> {
+    if has_failed() {
+        return Ok(());
+    }
+    let Err(cause) = attempt() else { return Ok(()) };
+    HAS_FAILED.store(true, Ordering::Relaxed);
+
+    if cause.kind() == io::ErrorKind::BrokenPipe {
+        return Ok(());
+    }
+    if IS_THE_RESULT.load(Ordering::Relaxed) {
+        return Err(Error::Output(cause));
+    }
+    print_error(format_args!("warning: {}", Error::Output(cause)));
+    Ok(())
+}
+
 /// Buffered lines on standard output.
 pub(crate) struct Lines(BufWriter<Stdout>);
 
@@ -37,25 +73,35 @@ impl Lines {
 
     /// Prints a line of text.
     pub(crate) fn text(&mut self, line: fmt::Arguments<'_>) -> Result<(), Error> {
-        writeln!(self.0, "{line}").map_err(closed)
+        write(|| writeln!(self.0, "{line}"))
     }
 
     /// Prints a value as a line of JSON.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), Error> {
-        serde_json::to_writer(&mut self.0, value).map_err(|error| closed(error.into()))?;
-        self.0.write_all(b"\n").map_err(closed)
+        write(|| {
+            serde_json::to_writer(&mut self.0, value)?;
+            self.0.write_all(b"\n")
+        })
+    }
+
+    /// Prints a row of the key-value store as a line that `kv load` reads back.
+    pub(crate) fn row(&mut self, key: &[u8], value: &[u8], json: bool) -> Result<(), Error> {
+        if json {
+            return self.json(&row_to_json(key, value));
+        }
+        self.text(format_args!("{}", to_export_line(key, value)))
     }
 
     /// Flushes the buffer.
     pub(crate) fn finish(mut self) -> Result<(), Error> {
-        self.0.flush().map_err(closed)
+        write(|| self.0.flush())
     }
 }
 
 /// Prints a line on standard output, unbuffered.
 pub fn print_line(line: fmt::Arguments<'_>) -> Result<(), Error> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{line}").and_then(|()| out.flush()).map_err(closed)
+    write(|| writeln!(out, "{line}").and_then(|()| out.flush()))
 }
 
 /// Prints a value as a line of JSON on standard output, unbuffered.
@@ -80,7 +126,7 @@ pub fn announce(address: impl fmt::Display) {
 /// Asks the administrator a question, and returns whether the answer is yes.
 ///
 /// # Errors
-/// Standard input is not a terminal.
+/// Standard input is not a terminal, or the plan and the question cannot be shown.
 pub(crate) fn confirm(question: &str) -> Result<bool, Error> {
     if !io::stdin().is_terminal() {
         return Err(Error::refused(
@@ -90,6 +136,10 @@ pub(crate) fn confirm(question: &str) -> Result<bool, Error> {
     }
 
     print_line(format_args!("{question} y|n (default n):"))?;
+    if has_failed() {
+        return Err(Error::refused("nothing was done: the plan cannot be shown for confirmation"));
+    }
+
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(Error::Output)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
@@ -98,7 +148,7 @@ pub(crate) fn confirm(question: &str) -> Result<bool, Error> {
 /// Writes raw bytes to standard output.
 pub(crate) fn print_bytes(bytes: &[u8]) -> Result<(), Error> {
     let mut out = io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).map_err(closed)
+    write(|| out.write_all(bytes).and_then(|()| out.flush()))
 }
 
 /// Prints a line on standard error. If that fails, nobody could read the error either.
@@ -114,13 +164,7 @@ pub(crate) fn is_interactive() -> bool {
 /// Sends log lines to standard error. `filter` is a level or a list of `tracing` directives; the
 /// variable `RUST_LOG` overrides it.
 pub fn log_to_stderr(filter: &str) -> Result<(), Error> {
-    let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| filter.to_owned());
-    // An empty part would count as the level `error`.
-    let parts = filter.split(',').filter(|part| !part.trim().is_empty()).collect::<Vec<_>>();
-    let filter: Targets = parts.join(",").parse().map_err(|error| Error::Option {
-        option: "log",
-        cause: format!("{error}; use error, warn, info, debug or trace"),
-    })?;
+    let filter = LogLevel::filter(filter).map_err(|cause| Error::option("log", cause))?;
     let queue = NonBlockingBuilder::default().buffered_lines_limit(MAX_WAITING_LOG_LINES);
     let (writer, thread) = queue.thread_name("log").finish(io::stderr());
 
@@ -146,14 +190,6 @@ fn subscriber(
     // place, and end the thread.
     let logs = logs.log_internal_errors(false).with_ansi(Colours::of_stderr() == Colours::On);
     tracing_subscriber::registry().with(logs.with_filter(filter.and(RepeatLimit::default())))
-}
-
-fn closed(error: io::Error) -> Error {
-    if error.kind() == io::ErrorKind::BrokenPipe {
-        Error::OutputClosed
-    } else {
-        Error::Output(error)
-    }
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ pub mod internals {
             PROBE_NAME, PlainDisk, PlainOptions, Probe, REBUILD_NAME, REBUILD_NEW_NAME, Retries,
             VOLUME_DIR, check_key, choose_method, create_private, evict, free_bytes, is_log_entry,
             is_mount_point, is_volume_entry, link, make_dir, move_to, private_options, read_ahead,
-            read_key, remove_all, replace, write_private,
+            remove_all, replace, write_private,
         };
         #[cfg(feature = "testing")]
         pub use crate::disk::{MemoryDisk, Page, SparseBytes};

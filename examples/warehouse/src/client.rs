@@ -1,7 +1,6 @@
 //! The client, which distributes rows and statements over the contents and follows their failovers.
 
-use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
@@ -9,15 +8,14 @@ use outrigger_cluster::{Locator, Primary, ShardId};
 use serde_json::{Value, from_value, json};
 
 use crate::connection::{CREATE_WRITES, Committed};
+use crate::distribution::EmptyCopy;
 use crate::error::Refusal;
 use crate::key_hash::KeyHash;
 use crate::migration::migrate;
-use crate::quotes::CheckedQuotes;
 use crate::schema::{SELECT_SCHEMA, Schema, find_differing, part_that_uses_rows};
-use crate::{Connection, Error, WriteError, server};
+use crate::table::quote;
+use crate::{Connection, Error, Table, WriteError};
 
-/// How many rows of a file are distributed at a time. Each content commits its share as one batch.
-const CHUNK_ROWS: usize = 1000;
 /// How long a content may be unavailable before a call fails.
 const PATIENCE: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -25,8 +23,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A client of all contents.
 pub struct Warehouse {
     locator: Locator,
-    contents: Vec<ShardId>,
-    key_hash: KeyHash,
+    pub(crate) contents: Vec<ShardId>,
+    pub(crate) key_hash: KeyHash,
+    /// The unquoted field that a load takes for NULL.
+    pub(crate) null: String,
 }
 
 impl Warehouse {
@@ -34,7 +34,8 @@ impl Warehouse {
     pub async fn connect(locator: &Locator) -> Result<Self, Error> {
         let contents = locator.routes().await?.shards().collect();
         let locator = locator.with_timeout(PATIENCE);
-        let mut warehouse = Self { locator, contents, key_hash: KeyHash::Folded };
+        let mut warehouse =
+            Self { locator, contents, key_hash: KeyHash::Folded, null: String::new() };
 
         // Nothing here moves rows, so the contents that an expansion adds stay unused.
         let count = warehouse.contents.len();
@@ -55,16 +56,25 @@ impl Warehouse {
         Ok(warehouse)
     }
 
+    /// Makes loads take this unquoted field for NULL, instead of the empty one.
+    #[must_use]
+    pub fn with_null(self, marker: &str) -> Self {
+        Self { null: marker.to_owned(), ..self }
+    }
+
     /// Runs a statement that writes, once on every content. If it fails on some, the others still
     /// commit, and a second call with the same `id` skips those.
     ///
     /// # Errors
-    /// A [`WriteError`], or another error if nothing was sent: a content does not answer, or the
-    /// statement uses the rows of a table that differs between the contents.
+    /// A [`WriteError`], or another error if nothing was sent: a content does not answer, the
+    /// statement uses the rows of a table that differs between the contents, or it would break the
+    /// distribution of a table.
     pub async fn execute(&self, id: &str, sql: &str) -> Result<(), Error> {
+        let schemas = self.schemas().await?;
         if let Some(part) = part_that_uses_rows(sql) {
-            self.check_schemas(&part).await?;
+            check_equal(&schemas, &part)?;
         }
+        self.check_distribution(schemas, sql).await?;
 
         let what = "the statement";
         let requests = vec![json!([sql]); self.contents.len()];
@@ -72,66 +82,9 @@ impl Warehouse {
         self.check_all(what.to_owned(), outcomes)
     }
 
-    /// Inserts each row of a CSV file into the content that the hash of its column `key` selects, and
-    /// calls `progress` after each chunk, also one that has failed. A second call with the same
-    /// arguments adds only what is missing.
-    ///
-    /// # Errors
-    /// A fault of the file, a table that differs between the contents, a content that does not
-    /// answer, or a [`WriteError`]. The earlier chunks stay committed.
-    pub async fn load(
-        &self,
-        id: &str,
-        table: &str,
-        key: &str,
-        csv: impl Read,
-        mut progress: impl FnMut(Loaded),
-    ) -> Result<Loaded, Error> {
-        let mut csv = csv::Reader::from_reader(CheckedQuotes::new(csv));
-        let header = csv.headers()?;
-        let key_index = header.iter().position(|column| column == key);
-        let key_index = key_index.ok_or_else(|| format!("the file has no column {key:?}"))?;
-        let insert = insert_statement(table, header)?;
-        self.check_schemas(table).await?;
-
-        let mut records = csv.records().peekable();
-        let mut loaded = Loaded::default();
-        while records.peek().is_some() {
-            let mut batches = vec![Vec::new(); self.contents.len()];
-            for record in records.by_ref().take(CHUNK_ROWS) {
-                let record = record?;
-                let content = self.key_hash.of(&record[key_index]) % self.contents.len();
-                batches[content].push(Value::from_iter(&record));
-            }
-
-            // An empty batch is recorded too. If the file were changed and loaded again, that batch
-            // could otherwise receive rows that a later one has already inserted.
-            let first = loaded.added + loaded.skipped;
-            let last = first + batches.iter().map(Vec::len).sum::<usize>();
-            let what = format!("rows {} to {last}", first + 1);
-
-            // The rows travel as text, because the server would take an empty array for a blob.
-            let requests: Vec<_> =
-                batches.iter().map(|batch| json!([insert, json!(batch).to_string()])).collect();
-            let outcomes =
-                self.write_everywhere(&what, &format!("{id}/{first}"), &requests).await?;
-
-            for (outcome, batch) in outcomes.iter().zip(&batches) {
-                match outcome {
-                    Ok(Committed::Now) => loaded.added += batch.len(),
-                    Ok(Committed::Earlier) => loaded.skipped += batch.len(),
-                    Err(_) => {}
-                }
-            }
-            progress(loaded);
-            self.check_all(what, outcomes)?;
-        }
-        Ok(loaded)
-    }
-
     /// Runs a query on every content, and returns the rows of all.
     pub async fn query(&self, sql: &str) -> Result<Table, Error> {
-        self.check_schemas(sql).await?;
+        check_equal(&self.schemas().await?, sql)?;
 
         // A subquery cannot write, so it is safe to repeat.
         let select = format!("SELECT * FROM ({}\n)", sql.trim_end().trim_end_matches(';'));
@@ -144,24 +97,38 @@ impl Warehouse {
         answer.await.map_err(|error| format!("content {content}: {error}").into())
     }
 
-    async fn run_everywhere(&self, sql: &str) -> Result<Vec<Value>, Error> {
+    pub(crate) async fn run_everywhere(&self, sql: &str) -> Result<Vec<Value>, Error> {
         try_join_all(self.contents.iter().map(|content| self.run(*content, sql))).await
     }
 
-    /// Fails if `sql` may use a table that differs between the contents. The same statement would
-    /// mean different things there: `*` has another order, and a missing `"column"` is a string.
-    async fn check_schemas(&self, sql: &str) -> Result<(), Error> {
+    /// Returns the schema of each content.
+    pub(crate) async fn schemas(&self) -> Result<Vec<Schema>, Error> {
         let answers = self.run_everywhere(SELECT_SCHEMA).await?;
         let schemas = answers.into_iter().map(|mut answer| from_value(answer["rows"].take()));
-        let schemas: Vec<Schema> = schemas.collect::<Result<_, _>>()?;
+        Ok(schemas.collect::<Result<_, _>>()?)
+    }
 
-        let Some(table) = find_differing(&schemas, sql) else { return Ok(()) };
-        let advice = "look at sqlite_schema, and make them equal with ALTER, CREATE or DROP";
-        Err(format!("the contents have different definitions for {table:?}; {advice}").into())
+    /// Fails if the contents together would not give the result of one SQLite.
+    async fn check_distribution(&self, mut schemas: Vec<Schema>, sql: &str) -> Result<(), Error> {
+        // The schemas differ while an earlier statement has committed on only some contents.
+        schemas.dedup();
+        for schema in &schemas {
+            let Some(table) = EmptyCopy::of(schema)?.rehearse(sql)? else { continue };
+
+            let select = format!("SELECT 1 FROM {} LIMIT 1", quote([&table]));
+            if !Table::from_answers(self.run_everywhere(&select).await?)?.rows.is_empty() {
+                return Err(format!(
+                    "{table:?} has rows but no distribution key, so a unique index would see only \
+                     the rows of one content; a load records the key, even of a file without rows"
+                )
+                .into());
+            }
+        }
+        Ok(())
     }
 
     /// Sends each content its request, unless one of them has committed another under this id.
-    async fn write_everywhere(
+    pub(crate) async fn write_everywhere(
         &self,
         what: &str,
         id: &str,
@@ -199,7 +166,7 @@ impl Warehouse {
     }
 
     /// Fails unless a write has committed on each content.
-    fn check_all(
+    pub(crate) fn check_all(
         &self,
         what: String,
         outcomes: Vec<Result<Committed, Error>>,
@@ -253,93 +220,10 @@ impl Warehouse {
     }
 }
 
-/// How many rows of a file are committed.
-#[derive(Clone, Copy, PartialEq, Default, Debug)]
-pub struct Loaded {
-    /// The rows that this load has inserted.
-    pub added: usize,
-    /// The rows that an earlier load with the same id had inserted.
-    pub skipped: usize,
-}
-
-/// Returns the statement that inserts a JSON array of rows with these columns.
-fn insert_statement(table: &str, header: &csv::StringRecord) -> Result<String, Error> {
-    // SQLite would keep only one of the values.
-    let mut names = BTreeSet::new();
-    if let Some(name) = header.iter().find(|name| !names.insert(name.to_ascii_lowercase())) {
-        return Err(format!("the file has more than one column {name:?}").into());
-    }
-
-    let fields: Vec<_> = (0..header.len()).map(|index| format!("value ->> {index}")).collect();
-    Ok(format!(
-        "INSERT INTO {} ({}) SELECT {} FROM json_each(?)",
-        quote([table]),
-        quote(header),
-        fields.join(", ")
-    ))
-}
-
-/// The result of a query.
-#[derive(PartialEq, Default, Debug)]
-pub struct Table {
-    /// The names of the columns.
-    pub columns: Vec<String>,
-    /// The rows, in which a blob is an array of bytes, and an infinity is `{"real": "Inf"}`.
-    pub rows: Vec<Vec<Value>>,
-}
-
-impl Table {
-    pub(crate) fn from_answers(answers: impl IntoIterator<Item = Value>) -> Result<Self, Error> {
-        let mut table = Self::default();
-        for mut answer in answers {
-            let columns = answer.get_mut("columns").ok_or("the statement is no query")?;
-            let columns: Vec<String> = from_value(columns.take())?;
-            if !table.columns.is_empty() && columns != table.columns {
-                let [one, other] = [&table.columns, &columns].map(quote);
-                let advice = "the schema has changed during the query";
-                return Err(format!(
-                    "one content has the columns {one}, and another {other}; {advice}"
-                )
-                .into());
-            }
-
-            table.columns = columns;
-            table.rows.append(&mut from_value(answer["rows"].take())?);
-        }
-        Ok(table)
-    }
-
-    /// Runs a query in a local SQLite, which has these rows as the table `results`.
-    pub fn combine(&self, sql: &str) -> Result<Self, Error> {
-        let local = rusqlite::Connection::open_in_memory()?;
-        local.execute_batch(&format!("CREATE TABLE results ({})", quote(&self.columns)))?;
-
-        let parameters = vec!["?"; self.columns.len()].join(", ");
-        let insert = format!("INSERT INTO results VALUES ({parameters})");
-        for row in &self.rows {
-            server::execute(&local, &insert, row)?;
-        }
-        Self::from_answers([server::execute(&local, sql, &[])?])
-    }
-
-    /// Prints the table as CSV.
-    pub fn print(&self) -> Result<(), Error> {
-        let mut csv = csv::Writer::from_writer(io::stdout());
-        csv.write_record(&self.columns)?;
-        for row in &self.rows {
-            csv.write_record(row.iter().map(|cell| match cell {
-                Value::Null => String::new(),
-                Value::String(text) => text.clone(),
-                other => other["real"].as_str().map_or_else(|| other.to_string(), str::to_owned),
-            }))?;
-        }
-        Ok(csv.flush()?)
-    }
-}
-
-/// Returns the names as a list of SQL identifiers. Unlike double quotes, backquotes never turn an
-/// unknown name into a string.
-pub(crate) fn quote(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let quoted = names.into_iter().map(|name| format!("`{}`", name.as_ref().replace('`', "``")));
-    quoted.collect::<Vec<_>>().join(", ")
+/// Fails if `sql` may use a table that differs between the contents. The same statement would mean
+/// different things there: `*` has another order, and a missing `"column"` is a string.
+pub(crate) fn check_equal(schemas: &[Schema], sql: &str) -> Result<(), Error> {
+    let Some(table) = find_differing(schemas, sql) else { return Ok(()) };
+    let advice = "look at sqlite_schema, and make them equal with ALTER, CREATE or DROP";
+    Err(format!("the contents have different definitions for {table:?}; {advice}").into())
 }

@@ -1,16 +1,18 @@
 //! Loads and queries on four hosts of this machine, while a host and the coordinator are lost.
-#![expect(clippy::print_stdout, reason = "the demo reports its steps")]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_cluster::Locator;
+use outrigger_input::csv::Reader;
+use outrigger_input::parse_path;
+use outrigger_server::print_line;
 use outrigger_testkit::{CATALOG, Cluster, ClusterSpec, TIMEOUT, error_at, signal};
-use rusqlite::params_from_iter;
 use rustix::process::Signal;
 use tokio::sync::watch;
 
-use crate::client::quote;
+use crate::rows::Rows;
+use crate::table::quote;
 use crate::{Error, Table, Warehouse, server};
 
 const AIRPORTS: &[u8] = include_bytes!("../../../crates/server/data/airports.csv");
@@ -19,7 +21,7 @@ const AIRPORTS: &[u8] = include_bytes!("../../../crates/server/data/airports.csv
 #[derive(clap::Args)]
 pub struct Demo {
     /// A CSV file with a header [default: a built-in list of airports]
-    #[arg(requires_all = ["key", "group_by"])]
+    #[arg(requires_all = ["key", "group_by"], value_parser = parse_path)]
     pub file: Option<PathBuf>,
     /// The column whose hash distributes the rows
     #[arg(long, default_value = "faa")]
@@ -57,14 +59,15 @@ impl Demo {
         csv: &[u8],
         checked: watch::Sender<usize>,
     ) -> Result<Table, Error> {
-        let header = csv::Reader::from_reader(csv).headers()?.clone();
+        let header = Reader::new(csv)?.columns().to_vec();
         let create = format!("CREATE TABLE input ({})", quote(&header));
         warehouse.execute("create", &create).await?;
 
         let single = rusqlite::Connection::open_in_memory()?;
         single.execute_batch(&create)?;
         let parameters = vec!["?"; header.len()].join(", ");
-        let mut insert = single.prepare(&format!("INSERT INTO input VALUES ({parameters})"))?;
+        let insert = format!("INSERT INTO input VALUES ({parameters})");
+        let columns: Vec<_> = header.into_iter().map(|name| (name, String::new())).collect();
 
         // Equal keys are in the same content, so even the counts of distinct keys add up.
         let group = quote([&self.group_by]);
@@ -77,14 +80,17 @@ impl Demo {
             "SELECT {group}, sum(row_count) AS row_count, sum(key_count) AS key_count \
              FROM results GROUP BY 1 ORDER BY 1"
         );
-        println!("The file is loaded again and again. After each load:\n  {query}");
+        print_line(format_args!(
+            "The file is loaded again and again. After each load:\n  {query}"
+        ))?;
 
         let mut rows = 0;
         loop {
             let id = format!("after {rows}");
             rows += warehouse.load(&id, "input", &self.key, csv, |_| {}).await?.added;
-            for record in csv::Reader::from_reader(csv).records() {
-                insert.execute(params_from_iter(&record?))?;
+            let mut file = Rows::new(csv, &columns, &self.key, "")?;
+            while let Some(row) = file.read()? {
+                server::execute(&single, &insert, &row)?;
             }
 
             let answer = warehouse.query(&query).await?.combine(&combine)?;
@@ -106,7 +112,10 @@ async fn fail(cluster: &mut Cluster, mut rows: watch::Receiver<usize>) -> Result
         rows.mark_unchanged();
         rows.changed().await?;
         rows.changed().await?;
-        println!("{event:<56}{:>7} rows, same answer as one SQLite", *rows.borrow());
+        print_line(format_args!(
+            "{event:<56}{:>7} rows, same answer as one SQLite",
+            *rows.borrow()
+        ))?;
         Ok::<(), Error>(())
     };
     report("Four hosts run, each with primaries and mirrors.").await?;

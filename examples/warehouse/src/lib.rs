@@ -13,11 +13,14 @@ mod session;
 mod client;
 mod connection;
 mod demo;
+mod distribution;
 mod error;
 mod key_hash;
+mod load;
 mod migration;
-mod quotes;
+mod rows;
 mod schema;
+mod table;
 mod tls_port;
 
 use std::io;
@@ -27,11 +30,13 @@ use std::process::ExitCode;
 use outrigger::Engine;
 use outrigger_cluster::{ClientAccess, ClusterInstance};
 
-pub use self::client::{Loaded, Table, Warehouse};
+pub use self::client::Warehouse;
 pub use self::connection::Connection;
 use self::database::Database;
 pub use self::demo::{Demo, local_cluster};
 pub use self::error::WriteError;
+pub use self::load::Loaded;
+pub use self::table::Table;
 
 /// Why a call has failed. An [`io::Error`] from a [`Connection`] means that another attempt may work.
 pub type Error = database::Error;
@@ -45,7 +50,11 @@ pub fn serve_content() -> Option<ExitCode> {
 }
 
 fn serve(instance: ClusterInstance<Engine<Database>>) -> io::Result<()> {
-    tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
+    tracing_subscriber::fmt()
+        .with_writer(io::stderr)
+        .with_ansi(false)
+        .log_internal_errors(false)
+        .init();
 
     let mut address = instance.address();
     let port = address.port().checked_add(CLIENT_PORT_OFFSET);

@@ -1,16 +1,17 @@
 //! The binary `warehouse`: the instances, their client, and all commands of `outrigger`.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the commands' output")]
 
 use std::fs::File;
+use std::io::{self, BufWriter, ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, CommandFactory, Parser};
-use outrigger_server::ClusterOptions;
+use outrigger_input::parse_path;
+use outrigger_server::{ClusterOptions, print_error, print_line};
 use outrigger_testkit::Cluster;
 use outrigger_warehouse::{
-    Demo, Error, Loaded, Warehouse, WriteError, local_cluster, serve_content,
+    Demo, Error, Loaded, Table, Warehouse, WriteError, local_cluster, serve_content,
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,10 +32,13 @@ enum Command {
     /// Distribute the rows of a CSV file with a header over the contents
     Load {
         table: String,
+        #[arg(value_parser = parse_path)]
         file: PathBuf,
-        /// The column whose hash distributes the rows
+        /// The column whose hash distributes the rows. A table keeps the key of its first load
         #[arg(long)]
         key: String,
+        #[command(flatten)]
+        null: Null,
         #[command(flatten)]
         write: Write,
     },
@@ -45,14 +49,31 @@ enum Command {
         #[arg(long, value_name = "SQL")]
         combine: Option<String>,
         #[command(flatten)]
+        null: Null,
+        #[command(flatten)]
         cluster: ClusterOptions,
     },
 }
 
 #[derive(Args)]
+struct Null {
+    /// The unquoted field that stands for NULL, such as NA [default: the empty one]
+    #[arg(long = "null", value_name = "MARKER", value_parser = parse_marker)]
+    #[arg(default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    marker: String,
+}
+
+fn parse_marker(text: &str) -> Result<String, &'static str> {
+    if text.contains([',', '"', '\r', '\n']) {
+        return Err("an unquoted field cannot have a comma, a quote or a line end");
+    }
+    Ok(text.to_owned())
+}
+
+#[derive(Args)]
 struct Write {
     /// A name for this write. The same command then only completes it [default: a random one]
-    #[arg(long)]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     id: Option<String>,
     #[command(flatten)]
     cluster: ClusterOptions,
@@ -74,7 +95,7 @@ fn main() -> ExitCode {
     }
 
     run(Command::parse()).unwrap_or_else(|error| {
-        eprintln!("error: {error}");
+        print_error(format_args!("error: {error}"));
         ExitCode::from(2)
     })
 }
@@ -94,19 +115,29 @@ async fn run(command: Command) -> Result<ExitCode, Error> {
     match command {
         Command::Demo(demo) => {
             let spec = local_cluster(&std::env::current_exe()?, Demo::SETTINGS)?;
-            demo.run(&mut Cluster::plan(spec)?).await?.print()?;
+            print(&demo.run(&mut Cluster::plan(spec)?).await?, "")?;
         }
         Command::Execute { sql, write } => return execute(&sql, write).await,
-        Command::Load { table, file, key, write } => load(&table, &file, &key, write).await?,
-        Command::Query { sql, combine, cluster } => {
+        Command::Load { table, file, key, null, write } => {
+            load(&table, &file, &key, &null.marker, write).await?;
+        }
+        Command::Query { sql, combine, null, cluster } => {
             let results = Warehouse::connect(&cluster.locator()?).await?.query(&sql).await?;
             match combine {
-                Some(sql) => results.combine(&sql)?.print()?,
-                None => results.print()?,
+                Some(sql) => print(&results.combine(&sql)?, &null.marker)?,
+                None => print(&results, &null.marker)?,
             }
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print(table: &Table, null: &str) -> Result<(), Error> {
+    match table.write_csv(BufWriter::new(io::stdout().lock()), null) {
+        // A reader such as `head` has all that it wants.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written.map_err(|error| format!("cannot write the rows: {error}").into()),
+    }
 }
 
 async fn execute(sql: &str, write: Write) -> Result<ExitCode, Error> {
@@ -116,7 +147,7 @@ async fn execute(sql: &str, write: Write) -> Result<ExitCode, Error> {
     let executed = tokio::select! {
         biased;
         Ok(()) = tokio::signal::ctrl_c() => {
-            eprintln!("interrupted; with --id {id}, contents that have committed are skipped");
+            print_error(format_args!("interrupted; with --id {id}, contents that have committed are skipped"));
             return Ok(ExitCode::from(130));
         }
         executed = warehouse.execute(&id, sql) => executed,
@@ -128,13 +159,20 @@ async fn execute(sql: &str, write: Write) -> Result<ExitCode, Error> {
     Err(with_advice(error, &id, has_committed))
 }
 
-async fn load(table: &str, file: &Path, key: &str, write: Write) -> Result<(), Error> {
-    let csv = File::open(file).map_err(|error| format!("{}: {error}", file.display()))?;
+async fn load(table: &str, file: &Path, key: &str, null: &str, write: Write) -> Result<(), Error> {
+    let mut csv = File::open(file).map_err(|error| format!("{}: {error}", file.display()))?;
 
     // A load may be killed at any time, and only its id lets the user repeat it safely.
     let id = write.id()?;
-    eprintln!("loading with --id {id}");
-    let warehouse = Warehouse::connect(&write.cluster.locator()?).await?;
+    print_error(format_args!("loading with --id {id}"));
+    let warehouse = Warehouse::connect(&write.cluster.locator()?).await?.with_null(null);
+
+    // A pipe can be read only once, so its faults show while it is loaded.
+    if csv.metadata()?.is_file() {
+        let checked = warehouse.check_file(table, key, &csv).await;
+        checked.map_err(|error| format!("nothing was loaded from {}: {error}", file.display()))?;
+        csv.rewind()?;
+    }
 
     let mut loaded = Loaded::default();
     let mut shown_at = Instant::now();
@@ -142,15 +180,15 @@ async fn load(table: &str, file: &Path, key: &str, write: Write) -> Result<(), E
         loaded = latest;
         if shown_at.elapsed() >= PROGRESS_INTERVAL {
             shown_at = Instant::now();
-            eprintln!("{} rows so far", latest.added + latest.skipped);
+            print_error(format_args!("{} rows so far", latest.added + latest.skipped));
         }
     };
     let result = warehouse.load(&id, table, key, csv, progress).await;
 
-    println!(
+    print_line(format_args!(
         "rows added: {}; skipped, because this id had loaded them: {}",
         loaded.added, loaded.skipped
-    );
+    ))?;
     result.map_err(|error| with_advice(error, &id, loaded != Loaded::default()))?;
     Ok(())
 }

@@ -5,21 +5,28 @@
 
 use std::collections::BTreeSet;
 
-pub(crate) const SELECT_SCHEMA: &str =
-    "SELECT tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL";
+use crate::distribution::KEY_INDEX_PREFIX;
 
-/// The definitions of one content, each after the name of the table or view that it belongs to.
-pub(crate) type Schema = BTreeSet<(String, String)>;
+/// Tables precede what belongs to them, so that the definitions can be run in this order.
+pub(crate) const SELECT_SCHEMA: &str = "SELECT tbl_name, name, sql FROM sqlite_schema \
+    WHERE sql IS NOT NULL ORDER BY type IN ('index', 'trigger'), rowid";
+
+/// The definitions of one content, each after the name of the table or view that it belongs to, and
+/// its own name.
+pub(crate) type Schema = Vec<(String, String, String)>;
 
 /// Returns a table that differs between the contents and that `sql` may use, be it through a view or
 /// a trigger.
 pub(crate) fn find_differing<'a>(schemas: &'a [Schema], sql: &str) -> Option<&'a str> {
     let mut used: BTreeSet<_> = words(sql).collect();
-    let mut unused: Vec<_> = schemas.iter().flatten().collect();
+    // A table's first load records its key on one content after the other, while others may run.
+    let is_key = |name: &str| name.starts_with(KEY_INDEX_PREFIX);
+    let mut unused: Vec<_> =
+        schemas.iter().flatten().filter(|(_, name, _)| !is_key(name)).collect();
     while let Some(index) =
-        unused.iter().position(|(table, _)| words(table).all(|word| used.contains(&word)))
+        unused.iter().position(|(table, ..)| words(table).all(|word| used.contains(&word)))
     {
-        let entry @ (table, definition) = unused.swap_remove(index);
+        let entry @ (table, _, definition) = unused.swap_remove(index);
         if !schemas.iter().all(|schema| schema.contains(entry)) {
             return Some(table);
         }
@@ -47,7 +54,7 @@ pub(crate) fn part_that_uses_rows(sql: &str) -> Option<String> {
     }
 }
 
-fn words(text: &str) -> impl Iterator<Item = String> {
+pub(crate) fn words(text: &str) -> impl Iterator<Item = String> {
     let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
     words.filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
 }

@@ -8,7 +8,7 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::{ObjectStore, RetryConfig};
 
-use super::aws;
+use super::{aws, http};
 use crate::redact::without_password;
 
 pub(super) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -40,6 +40,7 @@ pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
                 }
             }
             let builder = builder.with_config("timeout".parse()?, TIMEOUT);
+            let builder = builder.with_http_connector(http::Connector);
             Box::new(builder.with_url(url).with_retry(retry).build()?)
         }};
     }

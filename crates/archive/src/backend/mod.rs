@@ -8,6 +8,10 @@ mod aws;
 #[cfg(feature = "cloud")]
 mod cloud;
 mod directory;
+#[cfg(feature = "cloud")]
+mod http;
+#[cfg(feature = "cloud")]
+mod profile;
 mod reserve;
 #[cfg(test)]
 mod tests;
@@ -31,7 +35,7 @@ use tokio::time::{Instant, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{ArchiveError, Result};
-use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects, Version};
+use crate::objects::{Condition, Listed, MAX_OBJECT_BYTES, Objects, Version};
 use crate::redact;
 
 /// The default time after which a request that makes no progress fails.
@@ -44,7 +48,15 @@ const MAX_PACE: Duration = Duration::from_secs(128);
 /// The extra time for each object of a deletion. One request deletes up to a thousand.
 const DELETION_TIME: Duration = Duration::from_millis(30);
 
+/// Google Cloud Storage and Cloudflare R2 take one write a second to a name.
+const REWRITE_PAUSE: Duration = Duration::from_millis(1_100);
+
 type Store = Arc<dyn ObjectStore>;
+
+tokio::task_local! {
+    /// Lets the HTTP client report progress to the attempt that it works for.
+    static PROGRESS: Arc<Notify>;
+}
 
 pub(crate) struct Backend {
     url: String,
@@ -71,6 +83,7 @@ impl Attempt<'_> {
     async fn fetch(&self, name: &str, max_bytes: u64) -> Result<Option<(Bytes, Version)>> {
         let found = match self.store.get(&name.into()).await {
             Err(Error::NotFound { .. }) => return Ok(None),
+            Err(error) if is_cold(&error) => return Err(ArchiveError::cold(name)),
             found => found.map_err(unavailable)?,
         };
         let version =
@@ -92,6 +105,21 @@ impl Attempt<'_> {
         let parts = parts.inspect(|_| self.progress.notify_one());
         Ok(Some((object_store::collect_bytes(parts, Some(size)).await?, version)))
     }
+
+    /// Asks for one byte of an object. Its metadata would be served from cold storage too.
+    async fn is_cold(&self, name: &str) -> Result<bool> {
+        match self.store.get_range(&name.into(), 0..1).await {
+            Ok(_) | Err(Error::NotFound { .. }) => Ok(false),
+            Err(error) if is_cold(&error) => Ok(true),
+            Err(error) => Err(unavailable(error)),
+        }
+    }
+}
+
+/// Looks for the error codes of S3 and Azure, which the client passes on only within its message.
+fn is_cold(error: &Error) -> bool {
+    let message = error.to_string();
+    ["InvalidObjectState", "BlobArchived"].iter().any(|code| message.contains(code))
 }
 
 fn connect(url: &str) -> Result<Store> {
@@ -159,8 +187,9 @@ impl Backend {
     ) -> Option<Result<T>> {
         let interrupted = || ArchiveError::Unavailable("the request was interrupted".to_owned());
         let mut is_interrupted = self.is_interrupted.subscribe();
-        let progress = &Notify::new();
+        let progress = &Arc::new(Notify::new());
         let answer = async { request(Attempt { store: self.store().await?, progress }).await };
+        let answer = PROGRESS.scope(Arc::clone(progress), answer);
         // Ends when the request has made no progress for a whole `limit`.
         let silence = async { while timeout(limit, progress.notified()).await.is_ok() {} };
         let result = self.runtime.as_ref()?.block_on(async {
@@ -282,23 +311,55 @@ impl Objects for Backend {
 
     fn read_many(&self, names: &[(&str, u64)]) -> Vec<Result<Option<Bytes>>> {
         let all = self.run(Duration::ZERO, async |attempt| {
-            let reads = names.iter().map(|(name, limit)| attempt.fetch(name, *limit));
-            let all = future::try_join_all(reads).await?;
-            Ok(all.into_iter().map(|found| Ok(found.map(|(bytes, _)| bytes))).collect())
+            let reads = names.iter().map(async |(name, limit)| {
+                match attempt.fetch(name, *limit).await {
+                    // An object in cold storage says nothing about the others.
+                    Err(cold @ ArchiveError::Corrupt { .. }) => Ok(Err(cold)),
+                    found => Ok(Ok(found?.map(|(bytes, _)| bytes))),
+                }
+            });
+            future::try_join_all(reads).await
         });
         all.unwrap_or_else(|error| vec![Err(error); names.len()])
     }
 
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()> {
+    fn list(&self, directory: &str, found: &mut dyn FnMut(Listed)) -> Result<()> {
         self.run(Duration::ZERO, async |Attempt { store, progress }| {
             let mut listing = store.list(Some(&directory.into()));
             while let Some(object) = listing.next().await {
                 let object = object.map_err(unavailable)?;
-                found(object.location.into(), object.size);
+                let written_at = object.last_modified.timestamp();
+                found(Listed { name: object.location.into(), bytes: object.size, written_at });
                 progress.notify_one();
             }
             Ok(())
         })
+    }
+
+    fn find_cold<'a>(&self, names: &[&'a str]) -> Result<Vec<&'a str>> {
+        if self.directory.is_some() {
+            return Ok(Vec::new());
+        }
+
+        let answers = self.run(Duration::ZERO, async |attempt| {
+            future::try_join_all(names.iter().map(|name| attempt.is_cold(name))).await
+        })?;
+        Ok(names
+            .iter()
+            .zip(answers)
+            .filter(|(_, is_cold)| *is_cold)
+            .map(|(name, _)| *name)
+            .collect())
+    }
+
+    fn pause_before_rewrite(&self) {
+        if self.directory.is_none() {
+            // If this is interrupted, the next request reports that.
+            drop(self.run(REWRITE_PAUSE, async |_| {
+                tokio::time::sleep(REWRITE_PAUSE).await;
+                Ok(())
+            }));
+        }
     }
 
     fn delete(&self, names: Vec<String>) -> Result<()> {

@@ -62,7 +62,7 @@ fn an_answer_may_take_long_while_its_parts_arrive() {
     let slow = backend(vec![delayed(Duration::from_secs(1))]);
     let mut count = 0;
     assert!((0..60).all(|name| upload(&slow, &format!("log/{name}"), 1)));
-    slow.list("log", &mut |_, _| count += 1).unwrap();
+    slow.list("log", &mut |_| count += 1).unwrap();
     assert_eq!(count, 60);
 }
 
@@ -72,6 +72,6 @@ fn a_listing_has_the_size_of_each_object() {
     let mut listed = Vec::new();
     assert!(upload(&store, "log/emptied", 0));
     assert!(upload(&store, "log/whole", 1));
-    store.list("log", &mut |name, bytes| listed.push((name, bytes))).unwrap();
+    store.list("log", &mut |object| listed.push((object.name, object.bytes))).unwrap();
     assert_eq!(listed, [("log/emptied".to_owned(), 0), ("log/whole".to_owned(), 1)]);
 }

@@ -50,6 +50,61 @@ fn site_with_large_objects() -> Site {
     site
 }
 
+/// Moves what a lifecycle rule of S3 would: the objects of 128 KiB or more.
+fn move_to_cold_storage(site: &Site) -> Vec<String> {
+    let objects = site.bucket.objects.lock();
+    let large = objects.iter().filter(|(_, bytes)| bytes.len() >= 128 << 10);
+    let names: Vec<_> = large.map(|(name, _)| name.clone()).collect();
+    site.bucket.cold.lock().clone_from(&names);
+    names
+}
+
+/// Returns a site whose snapshot has a small chunk beside its large ones, which stays readable.
+fn site_with_a_small_last_chunk() -> Site {
+    let mut site = Site::new();
+    site.replica.store = store_with("ballast", &vec![7; (8 << 20) + 100], site.replica.end());
+    site.archive.request_snapshot(0).unwrap();
+    site.write([1010]);
+    site
+}
+
+#[test]
+fn the_frequent_check_notices_cold_storage_and_the_return_from_it() {
+    let site = site_with_a_small_last_chunk();
+    assert_eq!(losses(&site), 0);
+
+    move_to_cold_storage(&site);
+    let health = site.archive.check_health().unwrap();
+    let is_cold = health.losses.iter().any(|loss| loss.to_string().contains("cold storage"));
+    assert!(is_cold, "{:?}", health.losses);
+
+    site.bucket.cold.lock().clear();
+    assert_eq!(losses(&site), 0);
+}
+
+#[test]
+fn a_new_snapshot_shares_no_chunk_in_cold_storage() {
+    let site = site_with_a_small_last_chunk();
+    let cold = move_to_cold_storage(&site);
+    let upload = || {
+        let manifest = site.archive.manifest(0).unwrap();
+        snapshot::upload(&site.archive, &manifest, site.replica.store.snapshot().unwrap())
+    };
+
+    // The first attempt finds the names taken, and begins a new series.
+    let chunks = upload().or_else(|_| upload()).unwrap();
+    assert!(!cold.is_empty() && !chunks.is_empty());
+    assert!(chunks.iter().all(|chunk| !cold.contains(&chunk.object.name)));
+}
+
+#[test]
+fn the_probe_names_a_store_that_refuses_a_condition_that_holds() {
+    let bucket = Bucket { refuses_versions: true, ..Bucket::default() };
+    let archive = Archive::new(std::sync::Arc::new(bucket), None);
+    let error = archive.check_conditions("probe").unwrap_err().to_string();
+    assert!(error.contains("refuses a write with a correct If-Match"), "{error}");
+}
+
 /// Truncates the largest object of a kind, and returns its name. The frequent check would read the
 /// smallest one anyway, as a sample.
 fn truncate_largest(site: &Site, kind: &str) -> String {
@@ -185,7 +240,8 @@ fn without_the_right_to_delete_only_retention_fails() {
     }
 
     assert!(matches!(last, Err(ArchiveError::Undeletable(_))), "{last:?}");
-    assert_eq!((site.latest(), site.bucket.names("probe").len()), (site.replica.end(), 1));
+    assert_eq!(site.latest(), site.replica.end());
+    assert_eq!(site.bucket.names("probe").len(), 3, "only the objects of one probe are left");
 }
 
 #[test]

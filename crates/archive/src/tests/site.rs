@@ -49,6 +49,10 @@ pub(super) struct Bucket {
     pub(super) has_reserve: bool,
     /// Reads are denied for names that contain this.
     pub(super) unreadable: Mutex<Option<&'static str>>,
+    /// The objects in cold storage.
+    pub(super) cold: Mutex<Vec<String>>,
+    /// Whether a write that expects a version always fails, as on some stores.
+    pub(super) refuses_versions: bool,
     pub(super) before_write: Mutex<Option<Hook>>,
 }
 
@@ -84,7 +88,8 @@ impl Objects for Bucket {
 
         let mut objects = self.objects.lock();
         let found = objects.get(name).map(version).map_or(Condition::Absent, Condition::Unchanged);
-        let holds = condition == Condition::Always || condition == found;
+        let is_refused = self.refuses_versions && matches!(condition, Condition::Unchanged(_));
+        let holds = (condition == Condition::Always || condition == found) && !is_refused;
         if holds {
             objects.insert(name.to_owned(), bytes.clone());
         }
@@ -96,13 +101,24 @@ impl Objects for Bucket {
         if self.unreadable.lock().is_some_and(|part| name.contains(part)) {
             return Err(ArchiveError::Unavailable("denied".to_owned()));
         }
+        if !self.find_cold(&[name])?.is_empty() {
+            return Err(ArchiveError::cold(name));
+        }
         Ok(self.objects.lock().get(name).map(|bytes| (bytes.clone(), version(bytes))))
     }
 
-    fn list(&self, directory: &str, found: &mut dyn FnMut(String, u64)) -> Result<()> {
+    fn find_cold<'a>(&self, names: &[&'a str]) -> Result<Vec<&'a str>> {
+        let cold = self.cold.lock();
+        Ok(names.iter().copied().filter(|name| cold.iter().any(|cold| cold == name)).collect())
+    }
+
+    fn list(&self, directory: &str, found: &mut dyn FnMut(Listed)) -> Result<()> {
         for (name, bytes) in self.objects.lock().iter() {
             if name.starts_with(directory) {
-                found(name.clone(), bytes.len() as u64);
+                let written_at =
+                    self.writes.lock().iter().position(|(written, ..)| written == name);
+                let written_at = written_at.unwrap_or(0) as i64;
+                found(Listed { name: name.clone(), bytes: bytes.len() as u64, written_at });
             }
         }
         Ok(())

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
+use super::problem::Cause;
 use super::{
     ClusterState, Incident, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState, Subject, VoteStatus,
@@ -51,37 +52,6 @@ pub struct Journal {
     pending: Vec<PendingEvent>,
     /// When primaries were declared dead, if that was recently.
     deaths: BTreeMap<InstanceId, Micros>,
-}
-
-/// Where a cause comes from. A later variant is more telling, and replaces an earlier one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Source {
-    /// Failure detection saw something that is over by now.
-    PastSymptom,
-    /// Failure detection sees something now.
-    Symptom,
-    /// The instance is silent. A machine that was paused then reports an overdue write for a
-    /// moment, which must not put the blame on its disk.
-    Silence,
-    /// The agent of the host does not answer either.
-    Host,
-    /// The instance was ordered to stop.
-    Order,
-    /// The process has exited, or the coordinator knows what is wrong with it.
-    Process,
-}
-
-/// Why an instance is down or out of sync. The greater of two causes is the more telling one.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Cause {
-    source: Source,
-    text: String,
-}
-
-impl Cause {
-    fn new(source: Source, text: impl Into<String>) -> Self {
-        Self { source, text: text.into() }
-    }
 }
 
 /// Something that has happened to an instance, and whose cause may not be known yet.
@@ -153,7 +123,7 @@ impl Journal {
 
     /// Records why an instance is not in sync, if the state does not show it.
     pub fn set_cause(&mut self, dbid: Dbid, cause: String) {
-        self.causes.insert(dbid, Cause::new(Source::Process, cause));
+        self.causes.insert(dbid, Cause::Process(cause));
     }
 
     /// Records that an instance was declared dead. It may answer again before a state shows that.
@@ -172,7 +142,7 @@ impl Journal {
         let mut incidents = self.incidents.clone();
         for (dbid, cause) in &self.causes {
             if let Some(incident) = incidents.get_mut(&Subject::Instance(*dbid)) {
-                incident.cause = Some(cause.text.clone());
+                incident.cause = Some(cause.to_string());
             }
         }
         incidents
@@ -205,7 +175,7 @@ impl Journal {
 
             let host = self.incidents.get(&Subject::Host(instance.row.host.clone()));
             if let Some(cause) = present_cause(instance, host)
-                && self.causes.get(&dbid).is_none_or(|known| known.source <= cause.source)
+                && self.causes.get(&dbid).is_none_or(|known| known.rank() <= cause.rank())
             {
                 self.causes.insert(dbid, cause);
             }
@@ -247,9 +217,9 @@ impl Journal {
         if !primary.row.desired_state.should_run() {
             None
         } else if was_dead {
-            Some(Cause::new(Source::PastSymptom, "it was briefly considered dead"))
+            Some(Cause::BrieflyDead)
         } else if was_disconnected {
-            Some(Cause::new(Source::PastSymptom, "it had no connection to the coordinator"))
+            Some(Cause::BrieflyDisconnected)
         } else {
             None
         }
@@ -261,10 +231,12 @@ impl Journal {
             let Some(cause) = self.causes.get(&event.dbid) else { continue };
 
             // A primary that is stopped after its switchover has not failed.
-            if event.kind.is_replacement() && cause.source == Source::Order {
+            if event.kind.is_replacement() && matches!(cause, Cause::Stopped | Cause::Removed) {
                 continue;
             }
-            event.cause = event.cause.take().max(Some(cause.clone()));
+            if event.cause.as_ref().is_none_or(|known| known.rank() <= cause.rank()) {
+                event.cause = Some(cause.clone());
+            }
         }
     }
 
@@ -296,7 +268,8 @@ impl PendingEvent {
     /// Describes the event. A change of primary without a cause is a switchover.
     fn describe(&self) -> String {
         let subject = &self.label;
-        let cause = self.cause.as_ref().map(|cause| cause.text.as_str());
+        let cause = self.cause.as_ref().map(Cause::to_string);
+        let cause = cause.as_deref();
         match &self.kind {
             EventKind::Replaced { by } => match cause {
                 Some(cause) => format!("failover from {subject} to {by}: {cause}"),
@@ -368,13 +341,13 @@ fn present_cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Ca
         && row.desired_state == DesiredState::Up
         && matches!(instance.process, Some(ProcessState::Stopped));
     if row.desired_state == DesiredState::Down || is_stopped_standby {
-        return Some(Cause::new(Source::Order, "an administrator stopped it"));
+        return Some(Cause::Stopped);
     }
     if row.desired_state == DesiredState::Removed {
-        return Some(Cause::new(Source::Order, "it is being removed"));
+        return Some(Cause::Removed);
     }
     if let Some(ProcessState::Exited { text, .. }) = &instance.process {
-        return Some(Cause::new(Source::Process, text));
+        return Some(Cause::Process(text.clone()));
     }
 
     // An agent that is not connected is not always to blame. That of a new host connects only after
@@ -382,16 +355,16 @@ fn present_cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Ca
     let is_being_built = matches!(row.desired_state, DesiredState::New | DesiredState::Rebuild(_));
     let is_host_down = host.is_some_and(|incident| is_dead || !incident.is_inherited);
     if is_host_down && !is_being_built {
-        return Some(Cause::new(Source::Host, format!("host {} stopped answering", row.host)));
+        return Some(Cause::HostDown(row.host.clone()));
     }
 
     if is_dead {
-        let source = if instance.is_silent { Source::Silence } else { Source::Symptom };
-        return Some(Cause::new(source, &instance.health_text));
+        let text = instance.health_text.clone();
+        return Some(if instance.is_silent { Cause::Silent(text) } else { Cause::Symptom(text) });
     }
 
     let readiness = instance.readiness.filter(Readiness::is_held_up)?;
-    Some(Cause::new(Source::Symptom, readiness.waits_for?.to_string()))
+    Some(Cause::Waiting(readiness.waits_for?))
 }
 
 /// Returns whether an instance is in sync, answers, and waits for nothing.

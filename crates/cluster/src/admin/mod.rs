@@ -9,6 +9,7 @@ mod consistency_warning;
 mod diagnostics;
 mod journal;
 mod operation;
+mod problem;
 mod state;
 mod votes;
 
@@ -36,6 +37,7 @@ pub use journal::Journal;
 pub(crate) use journal::Notice;
 pub use operation::{OperationState, PlannedRecovery, Replacement, ReplicaPlan, Task};
 pub(crate) use operation::{Wait, WaitProgress};
+pub use problem::{ReplicaExtent, ReplicaName, ShardProblem};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState,

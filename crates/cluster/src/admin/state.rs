@@ -153,7 +153,10 @@ pub struct ShardState {
     pub primary: InstanceId,
     pub replicas: Vec<ReplicaState>,
     pub condition: ShardCondition,
-    /// The condition in words; `ok` if nothing is wrong.
+    /// What is not as it should be.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<super::ShardProblem>,
+    /// The problems in words; `ok` if there are none.
     pub note: String,
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_archive::ArchiveError;
-use outrigger_archive::internals::{Archive, Condition, Inventory, Objects, Version};
+use outrigger_archive::internals::{Archive, Condition, Inventory, Listed, Objects, Version};
 use outrigger_net::internals::rpc::{self, RpcClient};
 use outrigger_node::internals::{build_runtime, random};
 use parking_lot::Mutex;
@@ -181,7 +181,7 @@ impl Objects for Relay {
         Err(failed(READ_ONLY))
     }
 
-    fn list(&self, _: &str, _: &mut dyn FnMut(String, u64)) -> Result<()> {
+    fn list(&self, _: &str, _: &mut dyn FnMut(Listed)) -> Result<()> {
         Err(failed(READ_ONLY))
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_net::internals::join_address;
+use outrigger_input::join_address;
 
 use super::CatalogState;
 use super::tables::{Host, Instance};

@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use outrigger_net::internals::{split_address, truncated};
+use outrigger_input::split_address;
+use outrigger_net::internals::truncated;
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -107,8 +108,8 @@ impl Instance {
     /// Returns the port of the first address, or 0.
     #[must_use]
     pub fn port(&self) -> u16 {
-        let port = self.addresses.first().and_then(|address| address.rsplit_once(':'));
-        port.and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
+        let first = self.addresses.first().and_then(|address| split_address(address));
+        first.map_or(0, |(_, port)| port)
     }
 
     /// Returns its name in messages, such as `dbid 3 (sdw2:6000)`.

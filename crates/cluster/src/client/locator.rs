@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use outrigger_input::AddressList;
 use outrigger_net::internals::rpc::{RpcClient, RpcError, RpcTarget};
 use outrigger_net::internals::{PeerIdentity, connect_to_any};
 use outrigger_net::{RefusalReason, Role, TcpOptions, Tls};
@@ -201,13 +202,17 @@ impl Locator {
     /// files change. That of a client or a reader suffices.
     ///
     /// # Errors
-    /// No address is given, the certificate cannot be used, or the thread cannot be started.
+    /// No address is given or one is invalid, the certificate cannot be used, or the thread cannot be started.
     pub fn new(
         coordinators: impl IntoIterator<Item = impl ToString>,
         tls: Option<&Path>,
     ) -> Result<Self, Error> {
-        let addresses: Vec<_> =
-            coordinators.into_iter().map(|address| address.to_string()).collect();
+        let addresses =
+            coordinators.into_iter().map(|list| AddressList::parse_remote(&list.to_string()));
+        let addresses = addresses
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|cause| Error::new(ErrorKind::Config, cause))?
+            .concat();
         if addresses.is_empty() {
             return Err(Error::new(ErrorKind::Config, "a locator needs a coordinator's address"));
         }

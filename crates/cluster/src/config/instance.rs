@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use outrigger_input::{ConfigFile, FileError, read_config};
 use outrigger_node::{Error, ReplicaSettings};
 use outrigger_replica::Identity;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
@@ -53,16 +54,18 @@ pub struct InstanceConfig {
     pub agent: AgentConfig,
 }
 
+impl ConfigFile for InstanceConfig {}
+
 impl InstanceConfig {
     /// Reads the file.
     ///
     /// # Errors
     /// It cannot be read, or no agent of this release has written it.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = super::read_text(path)?;
-        toml::from_str(&text).map_err(|error| {
-            Error::config(path, super::line_of(&text, &error), error.message())
-                .with_advice("an agent writes this file when it starts the instance")
+        read_config(path).map_err(|error| match error {
+            FileError::Unreadable { .. } => error.into(),
+            FileError::Invalid { .. } => Error::from(error)
+                .with_advice("an agent writes this file when it starts the instance"),
         })
     }
 }

@@ -1,5 +1,9 @@
 //! Valid and invalid configuration files, and the wording of their errors.
 
+use std::path::Path;
+
+use outrigger_input::{Key, Table, key_table, parse_config as parse, read_config};
+
 use super::settings::{self, AutoRejoin, ClusterSettings};
 use super::*;
 
@@ -48,10 +52,13 @@ fn unknown_keys_report_their_line_and_the_closest_match() {
 #[test]
 fn invalid_values_report_their_line() {
     for (more, expected) in [
-        ("stop_timeout = \"1ms\"", "a.toml: line 4: stop_timeout: is shorter than 100ms"),
+        ("stop_timeout = \"1ms\"", "a.toml: line 4: stop_timeout: 1ms is less than 100ms"),
         ("\n\ndata_roots = [\"here\"]", "a.toml: line 6: data_roots: \"here\" is not an absolute"),
         ("plaintext = \"a\"", "a.toml: line 4: plaintext: invalid type"),
         ("plaintext = ", "a.toml: line 4: "),
+        ("log = \"warning\"", "a.toml: line 4: log: \"warning\" is no level"),
+        ("tls = \"~/tls\"", "a.toml: line 4: tls: the path begins with `~`"),
+        ("[tcp]\nkeepalive = 10", "a.toml: line 5: tcp.keepalive: invalid type"),
     ] {
         let error = agent(more).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
@@ -64,12 +71,18 @@ fn a_missing_key_is_named() {
     assert!(error.to_string().contains("missing field `listen`"), "{error}");
 }
 
+/// Returns the lines that give these keys their documented defaults.
+fn defaults_of(keys: impl Iterator<Item = Key>) -> String {
+    let line = |key: Key| {
+        let default = key.default.filter(|default| default != "none")?;
+        Some(format!("{} = {default}\n", key.name.trim_start_matches("host.")))
+    };
+    keys.filter_map(line).collect()
+}
+
 #[test]
 fn documented_agent_defaults_are_the_defaults() {
-    let defaults: String = (AgentConfig::keys().iter())
-        .filter(|key| !key.default.is_empty() && key.default != "none")
-        .map(|key| format!("{} = {}\n", key.name, key.default))
-        .collect();
+    let defaults = defaults_of(Key::flatten(AgentConfig::keys()).into_iter());
     assert_eq!(agent(&defaults).unwrap(), agent("").unwrap());
 }
 
@@ -84,14 +97,9 @@ fn a_cluster_file_takes_every_setting_of_a_replica() {
 #[test]
 fn documented_cluster_defaults_are_the_defaults() {
     let defaults = |of_host: bool| -> String {
-        let keys = ClusterConfig::keys().into_iter().filter(|key| {
-            let is_optional = !key.default.is_empty() && key.default != "none";
-            is_optional
-                && key.name.starts_with("host.") == of_host
-                && key.name != "mirror_data_dirs"
-        });
-        keys.map(|key| format!("{} = {}\n", key.name.trim_start_matches("host."), key.default))
-            .collect()
+        defaults_of(Key::flatten(ClusterConfig::keys()).into_iter().filter(|key| {
+            key.name.starts_with("host.") == of_host && key.name != "mirror_data_dirs"
+        }))
     };
 
     let given = cluster(&defaults(false), &defaults(true)).unwrap();
@@ -117,8 +125,8 @@ fn documented_cluster_defaults_are_the_defaults() {
 #[test]
 fn every_documented_cluster_key_is_accepted() {
     // If the type lacked a key of the table, this file would have an unknown key.
-    for key in ClusterConfig::keys() {
-        let (table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
+    for key in Key::flatten(ClusterConfig::keys()) {
+        let (table, name) = key.name.rsplit_once('.').unwrap_or(("", &key.name));
         let text = match table {
             "" => format!("{name} = []\n"),
             "host" => format!("[[host]]\n{name} = 3.5\n"),
@@ -153,11 +161,7 @@ fn unknown_table_keys_report_their_line_and_the_closest_match() {
             "c.toml: line 7: unknown key standby.port; the keys are host, data_dir",
         ),
         ("", "[[hosts]]\nname = \"x\"", "c.toml: line 18: unknown key hosts; did you mean host?"),
-        (
-            "[port_base]\nx = 1",
-            "",
-            "c.toml: line 7: port_base: \"{ x = 1 }\" is not a whole number",
-        ),
+        ("[port_base]\nx = 1", "", "c.toml: line 7: port_base: expected a whole number"),
     ] {
         let error = cluster(more, of_host).unwrap_err();
         assert!(error.starts_with(expected), "{error}\n{expected}");
@@ -185,6 +189,12 @@ fn invalid_cluster_values_report_key_and_line() {
             "line 7: standby.host: \"sdw3\" is not the name of a [[host]]",
         ),
         ("standby = { host = \"sdw2\" }", "", "line 7: standby: missing field `data_dir`"),
+        ("archive = \"file:///a//b\"", "", "line 7: archive: \"file:///a//b\" has a doubled slash"),
+        (
+            "",
+            "[[host]]\nname = \"x\"\naddresses = [\"a\"]\nagent = \"http://a:1\"",
+            "line 21: host.agent: \"http://a:1\" is not host:port",
+        ),
         ("", "rack = \"\"", "line 18: host.rack: is empty"),
         (
             "",
@@ -218,7 +228,7 @@ fn invalid_cluster_values_report_key_and_line() {
             "[[host]]\nname = \"x\"\naddresses = [\"a\"]\nagent = \"10.0.0.2:7070\"",
             "line 21: host.agent: 10.0.0.2:7070 is already the agent of host sdw2",
         ),
-        ("", "[[host]]\nname = \"x\"", "line 18: missing field `addresses`"),
+        ("", "[[host]]\nname = \"x\"", "line 18: host: missing field `addresses`"),
     ] {
         let error = cluster(more, of_host).unwrap_err();
         assert!(error.starts_with(&format!("c.toml: {expected}")), "{error}\n{expected}");
@@ -307,25 +317,19 @@ fn the_reference_is_derived_from_the_definitions() {
         AgentConfig::keys(),
     ];
 
-    let row = |Key { name, unit, default, meaning }: Key| {
-        let default =
-            if default.is_empty() { "must be given".to_owned() } else { format!("`{default}`") };
-        format!("| `{name}` | {unit} | {default} | {meaning} |\n")
-    };
-
-    let mut tables = tables.into_iter().map(|keys| keys.into_iter().map(row).collect::<String>());
+    let mut tables = tables.into_iter().map(key_table);
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/settings.md");
     let page = std::fs::read_to_string(path).unwrap();
 
     let mut derived = String::new();
-    let (generated, tuning) = page.split_at(page.find("## Tuning\n").unwrap());
+    let (generated, rest) = page.split_at(page.find("## outrigger-pg\n").unwrap());
     for line in generated.split_inclusive('\n').filter(|line| !line.starts_with("| `")) {
         derived.push_str(line);
         if line.starts_with("|---") {
             derived.push_str(&tables.next().unwrap());
         }
     }
-    derived.push_str(tuning);
+    derived.push_str(rest);
 
     assert_eq!(tables.next(), None);
     if std::env::var_os("UPDATE_DOCS").is_some() {

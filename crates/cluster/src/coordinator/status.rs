@@ -188,7 +188,8 @@ impl Coordinator {
             primary: config.primary,
             replicas: replicas.collect(),
             condition: status.condition,
-            note: status.note,
+            note: crate::admin::ShardProblem::note(&status.problems),
+            problems: status.problems,
         })
     }
 

@@ -1,46 +1,34 @@
 //! An embedder's program as an instance of a cluster: it serves a shard under an agent and a
 //! coordinator, and the administrator's commands work for it.
 //!
-//! The cluster file names the program (`program`). The agent starts it with one of these commands
-//! after the program's own arguments:
-//!
-//! | command | options |
-//! |---|---|
-//! | `instance` | `--config FILE`, and `--init` for an empty data directory |
-//! | `rebuild` | `--config FILE`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
-//! | `restore-content` | `--config FILE` |
-//!
-//! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild
-//! prints its progress as lines of JSON, and a process that fails prints its error as the last
-//! line. [`ClusterInstance::run_if_started_by_agent`] does all of that.
+//! The cluster file names the program (`program`), and the agent starts it with a
+//! [command](super::arguments) after the program's own arguments. SIGTERM stops it cleanly, and a
+//! process that fails prints its error as the last line.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use outrigger_net::RefusalReason;
 use outrigger_net::internals::rpc::{ClientHandle, Service, Services};
-use outrigger_node::internals::{RebuildOptions, accept_client};
+use outrigger_node::internals::{OpenStore, accept_client};
 use outrigger_node::{Error, ErrorKind, ReplicatedState, StateHandle, Subject};
 use outrigger_replica::internals::catch_panic;
 use outrigger_replica::{Replica, StateStore, Status, StoreError};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::archive::restore;
 use crate::config::InstanceConfig;
-use crate::daemon::signals::{self, Stop};
-use crate::daemon::{StartMode, exit_report, instance, rebuild};
+use crate::daemon::arguments::SegmentCommand;
+use crate::daemon::exit_report;
+use crate::daemon::segment_main::{InstanceProgram, print_json, run_segment};
+use crate::daemon::signals::Stop;
 use crate::service::announcer::Announcer;
 use crate::service::application::{Application, ApplicationRequests};
 use crate::service::client_access::{ClientAccess, PortSecurity};
-
-/// How long the source of a rebuild may refuse or be unreachable.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An instance of a cluster that serves one replica of a shard: a state machine, or an
 /// [`Engine`](outrigger_node::Engine) with its own redo. Clones refer to the same instance.
@@ -109,8 +97,11 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         // The agent looks for these bytes in the executable.
         std::hint::black_box(crate::daemon::instance_program::MARK);
 
-        let arguments = Arguments::of_this_process()?;
-        Some(match arguments.run(Arc::new(options), serve) {
+        let command = SegmentCommand::of_this_process()?;
+        let serve: Serve<S> = Box::new(serve);
+        let program =
+            Embedded { options: Arc::new(options), serve: Arc::new(Mutex::new(Some(serve))) };
+        Some(match command.and_then(|command| run_segment(&command, &program)) {
             Ok(Stop::Terminated) => ExitCode::SUCCESS,
             Ok(Stop::Interrupted) => ExitCode::from(130),
             Err(error) => {
@@ -219,115 +210,25 @@ impl<S: ReplicatedState> ClusterInstance<S> {
 /// # Errors
 /// The file with the agent's instructions cannot be read.
 pub fn instance_data_dir() -> Result<Option<PathBuf>, Error> {
-    let Some(arguments) = Arguments::of_this_process() else { return Ok(None) };
-    let dir = match arguments.command {
-        Command::Restore => restore::Task::data_dir(&arguments.config)?,
-        Command::Instance | Command::Rebuild => InstanceConfig::read(&arguments.config)?.data_dir,
+    let dir = match SegmentCommand::of_this_process().transpose()? {
+        None => return Ok(None),
+        Some(SegmentCommand::Restore(process)) => restore::Task::data_dir(&process.config)?,
+        Some(command) => InstanceConfig::read(&command.process().config)?.data_dir,
     };
     Ok(Some(dir))
 }
 
-/// What an agent has started the program for.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-enum Command {
-    #[default]
-    Instance,
-    Rebuild,
-    Restore,
+/// An embedder's program.
+struct Embedded<S: ReplicatedState> {
+    options: Arc<S::Options>,
+    serve: PendingServe<S>,
 }
 
-impl Command {
-    fn parse(word: &str) -> Option<Self> {
-        match word {
-            "instance" => Some(Self::Instance),
-            "rebuild" => Some(Self::Rebuild),
-            restore::RESTORE_COMMAND => Some(Self::Restore),
-            _ => None,
-        }
-    }
-}
+impl<S: ReplicatedState> InstanceProgram for Embedded<S> {
+    type Error = Error;
 
-/// The command line that an agent passes.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-struct Arguments {
-    command: Command,
-    /// The file with the instance's configuration, or with the task of a restore.
-    config: PathBuf,
-    init: bool,
-    repair: bool,
-    from: Vec<String>,
-    max_rate: Option<u64>,
-    die_with: Option<u32>,
-}
-
-impl Arguments {
-    /// Returns `None` unless an agent has started this process.
-    fn of_this_process() -> Option<Self> {
-        if !exit_report::is_child_of_agent() {
-            return None;
-        }
-
-        let arguments: Vec<_> =
-            std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
-        Self::parse(&arguments)
-    }
-
-    /// Returns `None` if the arguments contain no command of an agent.
-    fn parse(arguments: &[String]) -> Option<Self> {
-        // The program's own arguments come first and may contain these words too, so the last match
-        // counts.
-        let position = arguments
-            .windows(2)
-            .rposition(|pair| Command::parse(&pair[0]).is_some() && pair[1] == "--config")?;
-        let mut rest = arguments[position..].iter();
-        let mut parsed = Self { command: Command::parse(rest.next()?)?, ..Self::default() };
-
-        while let Some(option) = rest.next() {
-            match option.as_str() {
-                "--init" => parsed.init = true,
-                "--repair" => parsed.repair = true,
-                "--config" => parsed.config = rest.next()?.into(),
-                "--from" => parsed.from = rest.next()?.split(',').map(str::to_owned).collect(),
-                "--max-rate" => parsed.max_rate = rest.next()?.parse().ok(),
-                "--die-with" => parsed.die_with = rest.next()?.parse().ok(),
-                // Any other option is skipped together with its value.
-                _ => {
-                    rest.next();
-                }
-            }
-        }
-
-        Some(parsed)
-    }
-
-    fn run<S: ReplicatedState>(
-        self,
-        options: Arc<S::Options>,
-        serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
-    ) -> Result<Stop, Error> {
-        if let Some(parent) = self.die_with {
-            signals::die_with(parent)?;
-        }
-
-        match self.command {
-            Command::Instance => self.run_instance(&options, Box::new(serve)),
-            Command::Rebuild => {
-                let config = self.read_config()?;
-                rebuild::run_rebuild(&config, &self.rebuild_options::<S>(&config, options))
-            }
-            Command::Restore => {
-                restore::run_restore(
-                    &self.config,
-                    &|dir| Ok(S::driven(Arc::new(S::open_store(dir, &options)?))),
-                    None,
-                )?;
-                Ok(Stop::Terminated)
-            }
-        }
-    }
-
-    fn read_config(&self) -> Result<InstanceConfig, Error> {
-        let config = InstanceConfig::read(&self.config)?;
+    fn read_config(&self, file: &Path) -> Result<InstanceConfig, Error> {
+        let config = InstanceConfig::read(file)?;
         if !config.has_embedders_program {
             // The coordinator would try to move key-value rows between the shards, and the archive
             // would be marked as one of the key-value store.
@@ -338,72 +239,30 @@ impl Arguments {
         Ok(config)
     }
 
-    fn run_instance<S: ReplicatedState>(
-        &self,
-        options: &Arc<S::Options>,
-        serve: Serve<S>,
-    ) -> Result<Stop, Error> {
-        let config = self.read_config()?;
-        let mode = if self.init { StartMode::Init } else { StartMode::Existing };
-        let serve = Arc::new(Mutex::new(Some(serve)));
-        instance::run_instance(
-            &config,
-            &self.config,
-            mode,
-            None,
-            &|dir, _config| open_application(dir, options, Arc::clone(&serve)),
-            |_address| {},
-        )
+    fn open(&self, dir: &Path, _: &InstanceConfig) -> Result<Application, StoreError> {
+        let store = Arc::new(S::open_store(dir, &self.options)?);
+        let requests =
+            Arc::new(Requests { store: Arc::clone(&store), serve: Arc::clone(&self.serve) });
+        let store = S::driven(store);
+        let store_hooks = Some(Arc::clone(&store) as _);
+        Ok(Application { store, store_hooks, requests, follow_marks: None })
     }
 
-    fn rebuild_options<S: ReplicatedState>(
-        &self,
-        config: &InstanceConfig,
-        options: Arc<S::Options>,
-    ) -> RebuildOptions {
-        let open_store = Arc::new(move |directory: &Path| {
-            S::open_store(directory, &options)
-                .map(|store| S::driven(Arc::new(store)) as Arc<dyn StateStore>)
-        });
+    fn store_opener(&self, _: &InstanceConfig) -> OpenStore {
+        let options = Arc::clone(&self.options);
+        Arc::new(move |dir: &Path| open_store::<S>(dir, &options))
+    }
 
-        RebuildOptions::new(self.from.clone(), open_store)
-            .with_bytes_per_second(self.max_rate)
-            .with_repair(self.repair)
-            .with_identity(Some(config.identity))
-            .with_keep_until_in_sync(exit_report::is_child_of_agent())
-            .with_source_timeout(SOURCE_TIMEOUT)
-            .with_on_progress(Arc::new(|progress| {
-                print_json(&ProgressLine {
-                    done_bytes: progress.done_bytes,
-                    total_bytes: progress.total_bytes,
-                });
-            }))
+    fn restore(&self, task: &Path) -> Result<(), Error> {
+        restore::run_restore(task, &|dir| open_store::<S>(dir, &self.options), None)
     }
 }
 
-fn open_application<S: ReplicatedState>(
+fn open_store<S: ReplicatedState>(
     dir: &Path,
     options: &Arc<S::Options>,
-    serve: PendingServe<S>,
-) -> Result<Application, StoreError> {
-    let store = Arc::new(S::open_store(dir, options)?);
-    let requests = Arc::new(Requests { store: Arc::clone(&store), serve });
-    let store = S::driven(store);
-    let store_hooks = Some(Arc::clone(&store) as _);
-    Ok(Application { store, store_hooks, requests, follow_marks: None })
-}
-
-/// The progress of a rebuild, as the agent reads it.
-#[derive(Serialize)]
-struct ProgressLine {
-    done_bytes: u64,
-    total_bytes: u64,
-}
-
-/// Prints a line for the agent. Errors are ignored, because they mean that the agent is gone.
-fn print_json(value: &impl Serialize) {
-    let line = serde_json::to_string(value).unwrap_or_default();
-    drop(writeln!(io::stdout().lock(), "{line}"));
+) -> Result<Arc<dyn StateStore>, StoreError> {
+    Ok(S::driven(Arc::new(S::open_store(dir, options)?)))
 }
 
 /// Tells the agent why this process is about to exit.
@@ -480,34 +339,4 @@ fn serve_or_exit(serve: impl FnOnce() -> io::Result<()>) {
 
     // No clean shutdown is needed, because everything that was acknowledged is durable.
     std::process::exit(1);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(line: &str) -> Option<Arguments> {
-        Arguments::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn the_arguments_of_an_agent_follow_those_of_the_program() {
-        assert_eq!(parse("accounts --role instance"), None);
-        let instance = parse("accounts --role instance instance --config a.toml --init").unwrap();
-        let expected = Arguments { config: "a.toml".into(), init: true, ..Arguments::default() };
-        assert_eq!(instance, expected);
-
-        let rebuild = "accounts rebuild --config a.toml --repair --from a:1,b:2 --progress json \
-                       --max-rate 7 --die-with 9";
-        let expected = Arguments {
-            command: Command::Rebuild,
-            config: "a.toml".into(),
-            repair: true,
-            from: vec!["a:1".to_owned(), "b:2".to_owned()],
-            max_rate: Some(7),
-            die_with: Some(9),
-            ..Arguments::default()
-        };
-        assert_eq!(parse(rebuild), Some(expected));
-    }
 }

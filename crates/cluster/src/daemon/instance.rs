@@ -62,17 +62,15 @@ const DIVERGENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of one request to the coordinator.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs an instance until it is told to stop. `incarnation` identifies this process in its
-/// heartbeats; without one a random number is used. The data directory stays locked until the
-/// process exits.
+/// Runs an instance until it is told to stop. The data directory stays locked until the process
+/// exits.
 ///
 /// # Errors
 /// The instance could not start, or it failed.
-pub fn run_instance(
+pub(super) fn run_instance(
     config: &InstanceConfig,
     config_path: &Path,
     mode: StartMode,
-    incarnation: Option<u64>,
     open_application: OpenApplication<'_>,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
@@ -102,7 +100,7 @@ pub fn run_instance(
         runtime.block_on(admit(config, tls, open_application))?;
     }
 
-    let running = open(config, config_path, &ports, tls, incarnation, open_application)?;
+    let running = open(config, config_path, &ports, tls, open_application)?;
     let replica = running.host.replica();
     on_listening(replica.local_addr());
 
@@ -257,7 +255,6 @@ fn open(
     config_path: &Path,
     ports: &ReservedPorts,
     tls: Option<&Tls>,
-    incarnation: Option<u64>,
     open_application: OpenApplication<'_>,
 ) -> Result<Running, Error> {
     let dir = &config.data_dir;
@@ -273,7 +270,7 @@ fn open(
     let heartbeat = HeartbeatResponder::start(
         listen,
         identity,
-        incarnation.map_or_else(random_u64, Ok)?,
+        random_u64()?,
         Some(locked.probe_age()),
         Arc::clone(&recovery_progress),
         tls.map(|tls| heartbeat_keys(tls, identity, config, config_path)).transpose()?,

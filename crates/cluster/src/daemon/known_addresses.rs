@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use outrigger_input::{join_address, split_address};
+use outrigger_net::internals::Resolver;
 use outrigger_net::internals::rpc::Encoding;
-use outrigger_net::internals::{Resolver, join_address, split_address};
 use outrigger_node::Error;
 use outrigger_wal::internals::disk::{replace, write_private};
 

@@ -3,6 +3,7 @@
 //! They do the I/O for the step functions in [`crate::agent`] and [`crate::coordinator`].
 
 pub(crate) mod agent;
+pub(crate) mod arguments;
 pub(crate) mod cluster_instance;
 pub(crate) mod coordinator;
 mod coordinator_client;
@@ -19,6 +20,7 @@ mod own_directory;
 mod port_holder;
 pub(crate) mod rebuild;
 mod reserved_ports;
+pub(crate) mod segment_main;
 pub(crate) mod signals;
 
 /// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and

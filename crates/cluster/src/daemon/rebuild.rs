@@ -17,7 +17,10 @@ use crate::config::InstanceConfig;
 ///
 /// # Errors
 /// The rebuild failed. The fetched data is kept, and the next attempt resumes.
-pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<Stop, Error> {
+pub(super) fn run_rebuild(
+    config: &InstanceConfig,
+    options: &RebuildOptions,
+) -> Result<Stop, Error> {
     let runtime = outrigger_node::internals::build_runtime()?;
     let _runtime_guard = runtime.enter();
     let mut signals = Signals::new()?;

@@ -7,7 +7,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use outrigger_net::internals::{Resolver, join_address, split_address};
+use outrigger_input::{join_address, split_address};
+use outrigger_net::internals::Resolver;
 use outrigger_node::{Error, ErrorKind};
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with};

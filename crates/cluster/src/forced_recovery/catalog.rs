@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use outrigger_net::internals::join_address;
+use outrigger_input::join_address;
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::Register;
 use outrigger_replica::internals::first_config;

@@ -146,7 +146,7 @@ impl Layout {
         let all = self.host(&place.host).into_iter().flat_map(|host| &host.addresses);
         let others = all.filter(|address| **address != place.address);
         let ordered = std::iter::once(&place.address).chain(others);
-        ordered.map(|address| outrigger_net::internals::join_address(address, place.port)).collect()
+        ordered.map(|address| outrigger_input::join_address(address, place.port)).collect()
     }
 
     #[must_use]

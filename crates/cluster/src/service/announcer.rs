@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use outrigger_net::internals::{join_address, split_address};
+use outrigger_input::{join_address, split_address};
 
 const MAX_CLIENT_ADDRESS_BYTES: usize = 255;
 const MAX_CLIENT_ADDRESSES: usize = 32;

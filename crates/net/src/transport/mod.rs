@@ -47,7 +47,7 @@ pub use outbox::{Outbox, OutboxFull};
 pub(crate) use path_failover::wait_for_path_failover;
 pub(crate) use path_failover::{LastReceived, PathFailover};
 pub use port::Port;
-pub use resolver::{Resolver, join_address, split_address};
+pub use resolver::Resolver;
 pub use tcp::{TcpOptions, run_tcp_connection};
 
 use crate::error::Error;

@@ -11,6 +11,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use outrigger_input::split_address;
+
 use tokio::sync::Notify;
 
 /// Time after which a name that is in use is looked up again.
@@ -207,20 +209,6 @@ fn is_numeric(host: &str) -> bool {
     host.split('%').next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok())
 }
 
-/// Returns `host:port`, with brackets around an IPv6 address.
-#[must_use]
-pub fn join_address(host: &str, port: u16) -> String {
-    let host = host.trim_matches(['[', ']']);
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-/// Returns the host of `host:port`, without brackets, and the port.
-#[must_use]
-pub fn split_address(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
@@ -251,14 +239,5 @@ mod tests {
         answer.send(Some(vec![new.ip()])).unwrap();
         drop(resolver.wake_threads.wait_while(resolver.lock(), |names| is_pending(names, "sdw1")));
         assert_eq!(resolver.last_known("sdw1:6000").unwrap(), [new]);
-    }
-
-    #[test]
-    fn an_ipv6_address_has_brackets_before_its_port() {
-        assert_eq!(join_address("fd00::1", 7000), "[fd00::1]:7000");
-        assert_eq!(join_address("sdw1", 7000), "sdw1:7000");
-        for address in ["[fd00::1]:7000", "fd00::1:7000"] {
-            assert_eq!(split_address(address), Some(("fd00::1", 7000)));
-        }
     }
 }

@@ -8,7 +8,8 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use outrigger_input::{Table, table};
+use serde::Serialize;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -23,42 +24,36 @@ const BACKLOG: i32 = 1024;
 /// Number of unanswered keepalive probes after which the kernel closes the connection.
 const PROBES: u32 = 3;
 
-/// Options of TCP sockets, in addition to `TCP_NODELAY`, which is always set. Zero leaves a value
-/// to the kernel.
-///
-/// The kernel sizes the buffers of a socket, up to `net.ipv4.tcp_wmem` and `net.ipv4.tcp_rmem`. Raise
-/// those for a distant replica. On other systems than Linux, only `keepalive` applies.
-///
-/// A setting that is marked *advanced* should rarely need a change. It is outside the compatibility
-/// promise, so any version may rename or remove it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct TcpOptions {
-    /// Advanced: largest number of bytes in the send buffer that were not sent yet; urgent frames
-    /// wait only for these. Default 512 KiB.
-    pub unsent_bytes: u32,
-    /// Advanced: time after which the connection closes if the peer's kernel acknowledges nothing
-    /// or keeps its window closed. It counts as at least 1 s. Default 30 s.
-    #[serde(with = "humantime_serde")]
-    pub user_timeout: Duration,
-    /// Advanced: idle time after which the kernel probes the peer, rounded down to whole seconds.
-    /// Default 10 s.
-    #[serde(with = "humantime_serde")]
-    pub keepalive: Duration,
-    /// Whether one connection uses several networks at once (MPTCP), if both kernels support it.
-    /// Default false.
-    pub multipath: bool,
+table! {
+    /// Options of TCP sockets, in addition to `TCP_NODELAY`, which is always set. Zero leaves a
+    /// value to the kernel. `docs/operating/settings.md` lists the defaults.
+    ///
+    /// The kernel sizes the buffers of a socket, up to `net.ipv4.tcp_wmem` and `net.ipv4.tcp_rmem`.
+    /// Raise those for a distant replica. On other systems than Linux, only `keepalive` applies.
+    ///
+    /// A setting that is marked *advanced* should rarely need a change. It is outside the
+    /// compatibility promise, so any version may rename or remove it.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+    #[non_exhaustive]
+    pub struct TcpOptions in "tcp." {
+        /// Advanced: how many bytes may wait in a socket to be sent for the first time. Urgent
+        /// frames wait only for these.
+        pub unsent_bytes: u32 = 512 << 10;
+        /// Advanced: how long the peer's kernel may acknowledge nothing, or keep its window closed.
+        /// It counts as at least 1 s.
+        #[serde(with = "humantime_serde")]
+        pub user_timeout: Duration = Duration::from_secs(30);
+        /// Advanced: the silence after which the kernel probes the peer, in whole seconds.
+        #[serde(with = "humantime_serde")]
+        pub keepalive: Duration = Duration::from_secs(10);
+        /// Whether one connection uses several networks at once (MPTCP), if both kernels support it.
+        pub multipath: bool = false;
+    }
 }
 
 impl Default for TcpOptions {
     fn default() -> Self {
-        Self {
-            unsent_bytes: 512 << 10,
-            user_timeout: Duration::from_secs(30),
-            keepalive: Duration::from_secs(10),
-            multipath: false,
-        }
+        Self::defaults()
     }
 }
 

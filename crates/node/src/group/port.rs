@@ -6,7 +6,8 @@
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use outrigger_net::internals::{Port, join_address, split_address};
+use outrigger_input::{join_address, split_address};
+use outrigger_net::internals::Port;
 use parking_lot::Mutex;
 
 use super::NodeConfig;

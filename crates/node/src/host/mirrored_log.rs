@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use outrigger_input::Table;
 use outrigger_net::internals::rpc::Services;
 use outrigger_net::{RebuildRisk, TcpOptions};
 use outrigger_replica::internals::DataPart;
@@ -29,7 +30,7 @@ use super::{ReplicaDir, ReplicaHost, ReplicaParts, Unhealthy};
 use crate::error::{Error, ErrorKind};
 use crate::identity::{Certificates, ProcessKind, TlsConfig, check_tls};
 use crate::process::{blocking_task, build_runtime, random, release, spawn_thread};
-use crate::settings::{ReplicaSettings, Settings};
+use crate::settings::ReplicaSettings;
 
 /// The options of one replica of a [`MirroredLog`].
 #[derive(Clone, Debug)]
@@ -100,7 +101,7 @@ impl MirroredLogOptions {
             return Err(self.invalid("`cluster` is zero; make it from random bits"));
         }
 
-        self.settings.check().map_err(|error| self.invalid(error))?;
+        self.settings.check_values().map_err(|error| self.invalid(error))?;
         check_tls(&self.listen, self.tls.as_ref(), self.plaintext)
     }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use outrigger_input::{parse_name, variable};
 use outrigger_net::Names;
 
 use super::config::{TlsConfig, TlsKeys};
@@ -29,6 +30,7 @@ pub struct TlsArguments {
     tls_key: Option<PathBuf>,
     /// DNS names, IP addresses or URIs in the certificates of the nodes
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', global = true)]
+    #[arg(value_parser = parse_name::<String>)]
     tls_members: Option<Vec<String>>,
     /// Trust every certificate of the authority as a node
     #[arg(long, conflicts_with = "tls_members", global = true)]
@@ -48,7 +50,7 @@ impl TlsArguments {
         let keys = TlsKeys {
             directory,
             secret_file: self.secret_file,
-            secret_env: std::env::var_os(SECRET_VARIABLE).map(|_| SECRET_VARIABLE.to_owned()),
+            secret_env: variable(SECRET_VARIABLE).map(|_| SECRET_VARIABLE.to_owned()),
             authority: self.tls_authority,
             certificate: self.tls_certificate,
             key: self.tls_key,

@@ -18,8 +18,6 @@ use outrigger_wal::internals::disk::{make_dir, replace, write_private};
 use rcgen::{
     CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber, date_time_ymd,
 };
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::directory::{AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE, read_key};
 use super::issue::{CertificateUse, Signer, create_authority};
@@ -85,12 +83,8 @@ impl CertificateAuthority {
             write_file(&ca_dir, IDENTITY_FILE, &authority.pem())?;
         }
 
-        let text = read_key(&key_path)?;
-        let unreadable =
-            |error: rustls::pki_types::pem::Error| ca_error(&key_path, error.to_string());
-        let certificate = CertificateDer::from_pem_slice(&text).map_err(unreadable)?;
-        let key = PrivateKeyDer::from_pem_slice(&text).map_err(unreadable)?;
-        let signer = Signer::read(&certificate, &key)
+        let identity = read_key(&key_path)?;
+        let signer = Signer::read(&identity.certificate()?, &identity.key()?)
             .map_err(|error| ca_error(&key_path, error.to_string()))?;
         Ok(Self { dir: dir.to_owned(), signer })
     }
@@ -124,9 +118,7 @@ impl CertificateAuthority {
         make_private_dir(&directory)?;
 
         let authority_path = self.dir.join(CA_DIR).join(AUTHORITY_FILE);
-        let authority = fs::read_to_string(&authority_path);
-        let authority =
-            authority.map_err(|cause| Error::file("cannot be read", &authority_path, cause))?;
+        let authority = outrigger_input::read_text(&authority_path)?;
         write_file(&directory, AUTHORITY_FILE, &authority)?;
         write_file(&directory, REVOKED_FILE, &self.revocation_list(&lines)?)?;
         write_file(&directory, IDENTITY_FILE, &signed.pem())?;

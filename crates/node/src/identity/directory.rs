@@ -6,15 +6,14 @@
 //!
 //! A key that other users of the machine can read is refused. [`super::dev_ca`] creates the files.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use outrigger_input::PemFile;
 use outrigger_net::internals::{Credentials, Trust, certificate_uri};
 use outrigger_wal::internals::disk::check_key;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use super::ProcessKind;
@@ -69,20 +68,11 @@ impl IdentityDirectory {
 
     pub(super) fn read(&self) -> Result<IdentityFiles, Error> {
         let path_of = |name: &str| self.path.join(name);
-        let read_file = |name: &str| {
-            fs::read(path_of(name))
-                .map_err(|cause| Error::file("cannot be read", &path_of(name), cause))
-        };
-        let invalid = |name: &str, cause: String| unusable(&path_of(name), cause);
-        let authority = CertificateDer::pem_slice_iter(&read_file(AUTHORITY_FILE)?)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| invalid(AUTHORITY_FILE, error.to_string()))?;
+        let authority = PemFile::read(&path_of(AUTHORITY_FILE))?.certificates()?;
 
         let identity = read_key(&path_of(IDENTITY_FILE))?;
-        let certificate = CertificateDer::from_pem_slice(&identity)
-            .map_err(|error| invalid(IDENTITY_FILE, error.to_string()))?;
-        let key = PrivateKeyDer::from_pem_slice(&identity)
-            .map_err(|error| invalid(IDENTITY_FILE, error.to_string()))?;
+        let certificate = identity.certificate()?;
+        let key = identity.key()?;
 
         let revoked = read_revocation_lists(&path_of(REVOKED_FILE))?;
         Ok(IdentityFiles { path: self.path.clone(), authority, revoked, certificate, key })
@@ -181,22 +171,14 @@ fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer
         return Ok(Vec::new());
     }
 
-    let text = fs::read(path).map_err(|cause| Error::file("cannot be read", path, cause))?;
-    let invalid = |cause: String| Error::path(path, cause, "copy it from the authority again");
-    let lists = CertificateRevocationListDer::pem_slice_iter(&text)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| invalid(error.to_string()))?;
-    if lists.is_empty() {
-        return Err(invalid("holds no revocation list in PEM format".to_owned()));
-    }
-    Ok(lists)
+    let lists = PemFile::read(path).and_then(|file| file.revocation_lists());
+    lists.map_err(|error| Error::from(error).with_advice("copy it from the authority again"))
 }
 
 /// Reads a file with a private key.
-pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
+pub(super) fn read_key(path: &Path) -> Result<PemFile, Error> {
     check_key(path).map_err(|cause| Error::config(path, Error::NO_LINE, cause))?;
-    outrigger_wal::internals::disk::read_key(path)
-        .map_err(|cause| Error::file("cannot be read", path, cause))
+    Ok(PemFile::read(path)?)
 }
 
 fn unusable(path: &Path, cause: String) -> Error {

@@ -3,13 +3,9 @@
 //! The files need not change together. A certificate that does not match its key is refused like
 //! any other unusable file, so the old pair stays in use until the second file has followed.
 
-use std::fs;
-use std::path::Path;
-
+use outrigger_input::PemFile;
 use outrigger_net::Names;
 use outrigger_net::internals::{Credentials, NameLists, Trust};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::ProcessKind;
 use super::config::CertificateFiles;
@@ -44,9 +40,9 @@ impl CertificateFiles {
         };
 
         let credentials = Credentials {
-            trusted_roots: read_certificates(&self.authority)?,
-            chain: read_certificates(&self.certificate)?,
-            key: read_private_key(&self.key)?,
+            trusted_roots: PemFile::read(&self.authority)?.certificates()?,
+            chain: PemFile::read(&self.certificate)?.certificates()?,
+            key: PemFile::read(&self.key)?.key()?,
             revocation_lists: Vec::new(),
             trust: Trust::Listed(lists),
         };
@@ -65,22 +61,4 @@ impl CertificateFiles {
     pub(super) fn unusable(&self, error: &outrigger_net::Error) -> Error {
         Error::config(&self.certificate, Error::NO_LINE, error)
     }
-}
-
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text = read_file(path)?;
-    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(Error::config(path, Error::NO_LINE, "holds no certificates in PEM format")),
-    }
-}
-
-/// The parser's error is left out, because it can quote a line of the key.
-fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    PrivateKeyDer::from_pem_slice(&read_file(path)?)
-        .map_err(|_| Error::config(path, Error::NO_LINE, "holds no unencrypted key in PEM format"))
-}
-
-fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|cause| Error::file("cannot be read", path, cause))
 }

@@ -1,17 +1,17 @@
 //! The secret that the nodes of a group share, and the rules that a secret must meet.
 
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::str::FromStr;
+
+use outrigger_input::{read_text, variable};
 
 use crate::error::{Error, ErrorKind};
 
 /// The length of 128 bits in hexadecimal digits.
 const MIN_CHARS: usize = 32;
-/// Limits what is read from a file that turns out to be something else.
+/// A longer text is something else, such as a key.
 const MAX_TEXT_BYTES: usize = 4096;
 
 // A random secret of the shortest length misses one of the following bounds less than once in a
@@ -73,13 +73,10 @@ impl Secret {
         let path = path.as_ref();
         check_is_no_secret(path)?;
 
-        let mut bytes = Vec::new();
-        File::open(path)
-            .and_then(|file| file.take(MAX_TEXT_BYTES as u64 + 1).read_to_end(&mut bytes))
-            .map_err(|cause| Error::file("cannot be read", path, cause))?;
+        let text = read_text(path)?;
         warn_if_public(path);
 
-        String::from_utf8_lossy(&bytes).parse().map_err(|error: Error| Error::at(path, error))
+        text.parse().map_err(|error: Error| Error::at(path, error))
     }
 
     /// Reads a secret from the environment variable `name`. Child processes inherit it from there,
@@ -88,9 +85,9 @@ impl Secret {
     /// # Errors
     /// The variable is not set, or holds no valid secret.
     pub fn from_env(name: &str) -> Result<Self, Error> {
-        let Some(value) = std::env::var_os(name) else {
+        let Some(value) = variable(name) else {
             let shown = if name.parse::<Self>().is_ok() { "with the secret" } else { name };
-            let message = format!("the environment variable {shown} is not set");
+            let message = format!("the environment variable {shown} is not set, or is empty");
             return Err(Error::new(ErrorKind::Config, message));
         };
 
@@ -259,6 +256,6 @@ mod tests {
 
     #[test]
     fn a_file_without_an_end_is_refused() {
-        assert!(Secret::from_file("/dev/zero").unwrap_err().to_string().contains("too long"));
+        assert!(Secret::from_file("/dev/zero").unwrap_err().to_string().contains("larger than"));
     }
 }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use outrigger_archive::internals::ArchiveOptions;
-use serde::{Deserialize, Deserializer, de};
+use outrigger_input::{Format, parse_duration, read_string};
+use serde::{Deserializer, de};
 
 use super::SettingError;
 
@@ -23,9 +24,25 @@ pub fn archive_keep_snapshots() -> usize {
     ArchiveOptions::default().keep_snapshots
 }
 
-/// Reads a retention as [`parse_retention`] does.
-pub fn archive_retention<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    parse_retention(&String::deserialize(from)?).map_err(de::Error::custom)
+/// The format of a retention in a file: see [`parse_retention`].
+#[derive(Debug)]
+pub struct Retention;
+
+impl Format for Retention {
+    type Value = Duration;
+
+    fn unit() -> String {
+        Duration::unit()
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
+        let text = read_string(input, r#"a duration with its unit, such as "14d""#)?;
+        parse_retention(&text).map_err(de::Error::custom)
+    }
+
+    fn show(keep: &Duration) -> String {
+        Duration::show(keep)
+    }
 }
 
 /// Parses how long an archive keeps its history, such as `14d`.
@@ -37,8 +54,7 @@ pub fn parse_retention(text: &str) -> Result<Duration, SettingError> {
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "m") {
         return Err(SettingError::AmbiguousRetention { text: text.to_owned() });
     }
-    humantime::parse_duration(text)
-        .map_err(|error| SettingError::MalformedRetention { cause: error.to_string() })
+    Ok(parse_duration(text)?)
 }
 
 /// Combines the keys.

@@ -50,20 +50,9 @@ pub enum SettingError {
         /// The retention as it was written.
         text: String,
     },
-    /// A retention is no duration.
-    #[error("{cause}")]
-    MalformedRetention {
-        /// What the parser objects to.
-        cause: String,
-    },
-    /// One of several settings that were checked together is invalid.
-    #[error("{name}: {cause}")]
-    InSetting {
-        /// The first invalid setting.
-        name: &'static str,
-        /// What is wrong with its value.
-        cause: Box<Self>,
-    },
+    /// The parser that all values of this type share has refused the text.
+    #[error(transparent)]
+    Value(#[from] outrigger_input::ValueError),
 }
 
 impl SettingError {

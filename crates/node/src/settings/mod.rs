@@ -8,18 +8,21 @@ mod error;
 mod table;
 mod value;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_input::{InvalidKey, Key, Table};
 use outrigger_replica::internals::SlotBudget;
 use outrigger_replica::{AtLimit, ReplicaOptions};
 use outrigger_wal::Compress;
+use serde::de::{self, MapAccess};
 
 pub use self::error::SettingError;
-pub use self::table::{Setting, Settings, closest, deserialize, serialize};
+pub use self::table::{Setting, Settings, deserialize, serialize};
 pub use self::value::{SettingValue, millis};
 #[cfg(feature = "archive")]
 pub use archive::{
-    archive_interval, archive_keep, archive_keep_snapshots, archive_options, archive_retention,
+    Retention, archive_interval, archive_keep, archive_keep_snapshots, archive_options,
     parse_retention,
 };
 
@@ -80,6 +83,35 @@ crate::settings! {
     }
 }
 
+#[doc(hidden)]
+impl Table for ReplicaSettings {
+    fn keys() -> Vec<Key> {
+        Self::table().into_iter().map(Key::from).collect()
+    }
+
+    fn defaults() -> Self {
+        Self::default()
+    }
+
+    fn read_key<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
+        let table = Self::table();
+        let mut numbers: BTreeMap<_, _> =
+            table.iter().map(|setting| setting.name).zip(self.numbers()).collect();
+        let setting = Setting::find(table, key).map_err(de::Error::custom)?;
+
+        numbers.insert(setting.name, map.next_value_seed(&setting)?);
+        *self = Self::from_numbers(|name| numbers.get(name).copied());
+        Ok(())
+    }
+
+    fn check_values(&self) -> Result<(), InvalidKey> {
+        for (setting, number) in Self::table().iter().zip(self.numbers()) {
+            setting.check(number).map_err(|cause| InvalidKey::new(setting.name, cause))?;
+        }
+        Ok(())
+    }
+}
+
 impl ReplicaSettings {
     /// Returns how much log a primary retains for absent replicas.
     #[doc(hidden)]
@@ -132,7 +164,7 @@ mod tests {
         let text = toml::to_string(&File { settings }).unwrap();
         assert!(text.contains("compress = \"on\"\n"), "{text}");
         assert_eq!(read(&text), Ok(settings));
-        assert_eq!(ReplicaSettings::default().check(), Ok(()));
+        assert_eq!(ReplicaSettings::default().check_values(), Ok(()));
     }
 
     /// The documentation prints each default as it is written, so the numbers are repeated here.

@@ -3,14 +3,14 @@
 //! [`settings!`]: crate::settings!
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use outrigger_input::{Key, closest};
+use serde::de::{self, DeserializeSeed};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{SettingError, SettingValue};
-
-/// The lowest similarity, from 0 to 1, at which a name is suggested.
-const SIMILAR: f64 = 0.7;
 
 /// Defines a struct of settings. Each field has its documentation, its type, its default and
 /// optionally its range; files, commands, help and the reference are derived from these.
@@ -79,19 +79,6 @@ pub trait Settings: Sized {
 
     /// Takes the values that `number_of` knows by name, and the defaults of the rest.
     fn from_numbers(number_of: impl Fn(&str) -> Option<u64>) -> Self;
-
-    /// Checks that each value is in its range.
-    ///
-    /// # Errors
-    /// The name of the first one that is not, and its range.
-    fn check(&self) -> Result<(), SettingError> {
-        for (setting, number) in Self::table().iter().zip(self.numbers()) {
-            if let Err(cause) = setting.check(number) {
-                return Err(SettingError::InSetting { name: setting.name, cause: Box::new(cause) });
-            }
-        }
-        Ok(())
-    }
 }
 
 /// The description of one setting. Values are given by [their numbers](SettingValue::to_number).
@@ -175,11 +162,30 @@ impl Setting {
     }
 }
 
-/// Returns the most similar name, if one is similar enough.
-pub fn closest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let scored = names.into_iter().map(|known| (strsim::jaro_winkler(name, known), known));
-    let (similarity, best) = scored.max_by(|(left, _), (right, _)| left.total_cmp(right))?;
-    (similarity >= SIMILAR).then_some(best)
+impl From<Setting> for Key {
+    fn from(setting: Setting) -> Self {
+        let text = setting.text(setting.default);
+        Self {
+            name: setting.name.to_owned(),
+            unit: setting.unit.to_owned(),
+            default: Some(if text.parse::<u64>().is_ok() { text } else { format!("{text:?}") }),
+            meaning: setting.meaning,
+            inner: Vec::new(),
+        }
+    }
+}
+
+/// Reads the value of this setting from a file.
+impl<'de> DeserializeSeed<'de> for &Setting {
+    type Value = u64;
+
+    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<u64, D::Error> {
+        let invalid =
+            |cause: &dyn Display| de::Error::custom(format_args!("{}: {cause}", self.name));
+        let written =
+            Written::deserialize(input).map_err(|error| invalid(&error.to_string().trim_end()))?;
+        self.parse(&written.text()).map_err(|cause| invalid(&cause))
+    }
 }
 
 /// A value as a file has it.

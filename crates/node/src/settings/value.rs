@@ -57,8 +57,7 @@ impl SettingValue for Duration {
     const UNIT: &'static str = "duration";
 
     fn parse(text: &str) -> Result<Self, SettingError> {
-        humantime::parse_duration(text)
-            .map_err(|_| SettingError::malformed(text, r#"a duration, such as "200ms" or "2s""#))
+        Ok(outrigger_input::parse_duration(text)?)
     }
 
     fn text(&self) -> String {

@@ -39,7 +39,6 @@ impl Group {
     pub(super) fn new(file: &Path, peers: Vec<String>, tls: Option<PathBuf>) -> Result<Self> {
         let group = if peers.is_empty() {
             let config = Config::read(file).context("name the group with --config or --peers")?;
-            ensure!(!config.node.peers.is_empty(), "`peers` is empty");
             Self { peers: config.node.peers, tls: tls.or(config.admin_tls) }
         } else {
             Self { peers, tls }

@@ -10,19 +10,24 @@ mod take_over;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::io::{Write, stderr, stdout};
+use std::io::{ErrorKind, Write, stderr, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use outrigger::wal::Lsn;
+use outrigger_input::{Address, LogLevel, parse_path, unless_empty};
 use tokio::signal::unix::{SignalKind, signal};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use self::group::{Group, View, with_retries};
 use self::journal::LogReader;
 use crate::config::Config;
 use crate::log::{Fence, Mode, Order, Refusal};
+use crate::protocol::Obstacle;
 use crate::service::{self, Kind, Report, Request};
 
 /// A synchronous standby for PostgreSQL that keeps only the log, so that a failover loses no commit
@@ -30,14 +35,15 @@ use crate::service::{self, Kind, Report, Request};
 #[command(name = "outrigger-pg", version)]
 struct Arguments {
     /// The file of a node. Commands take `peers` and `admin_tls` from it
-    #[arg(long, global = true, value_name = "FILE", env = "OUTRIGGER_PG_CONFIG")]
-    #[arg(default_value = "/etc/outrigger-pg/node.toml")]
+    #[arg(long, global = true, value_name = "FILE", env = unless_empty("OUTRIGGER_PG_CONFIG"))]
+    #[arg(default_value = "/etc/outrigger-pg/node.toml", value_parser = parse_path)]
     config: PathBuf,
     /// The addresses of the nodes, for a command on a host without that file
     #[arg(long, global = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = Address::parse_remote)]
     peers: Vec<String>,
     /// The directory with the certificate of a command
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, global = true, value_name = "DIR", value_parser = parse_path)]
     tls: Option<PathBuf>,
     #[command(subcommand)]
     verb: Verb,
@@ -91,7 +97,7 @@ pub fn main() -> ExitCode {
     writeln!(stderr(), "{priority}outrigger-pg: {error:#}").ok();
     if error.is::<Interrupted>() {
         ExitCode::from(130)
-    } else if error.is::<Refusal>() {
+    } else if error.is::<Refusal>() || error.is::<Obstacle>() {
         ExitCode::from(1)
     } else {
         ExitCode::from(2)
@@ -105,6 +111,10 @@ enum Verdict {
 }
 
 fn run_on_runtime(arguments: Arguments) -> Result<Verdict> {
+    // Process 1 of a container must reap all orphans, such as those of `archive_command`. So it only
+    // does that, and runs the command as its child. The container's runtime decides when to kill both.
+    pid1::Pid1Settings::new().timeout(Duration::MAX).launch().context("cannot run as process 1")?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(run(arguments));
 
@@ -125,7 +135,7 @@ async fn run(arguments: Arguments) -> Result<Verdict> {
         Verb::Unfence => print_line(unfence(&group()?).await?),
         Verb::Conninfo => {
             let group = group()?;
-            print_line(group.conninfo(&group.peers)?);
+            print_result(group.conninfo(&group.peers)?)?;
         }
         Verb::Init { observe: true } => print_line(init(&group()?, Mode::Observe).await?),
         Verb::Init { observe: false } => print_line(init(&group()?, Mode::Protect).await?),
@@ -133,7 +143,12 @@ async fn run(arguments: Arguments) -> Result<Verdict> {
         Verb::Protect => print_line(set_mode(&group()?, Mode::Protect).await?),
         Verb::Reset { accept_data_loss } => print_line(reset(&group()?, accept_data_loss).await?),
         Verb::Serve => {
-            tracing_subscriber::fmt().with_ansi(false).event_format(LogReader::of(stdout())).init();
+            // A line that cannot be written is dropped, because reporting that could panic.
+            let lines =
+                tracing_subscriber::fmt::layer().with_ansi(false).log_internal_errors(false);
+            let lines = lines.event_format(LogReader::of(stdout()));
+            tracing_subscriber::registry().with(lines).with(LogLevel::filter("info")?).init();
+
             service::serve(Config::read(&config)?, interrupt()?).await?;
         }
     }
@@ -235,6 +250,14 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
 /// Prints a line. A closed pipe must not stop a failover halfway, so errors are ignored.
 fn print_line(line: impl Display) {
     writeln!(stdout(), "{line}").ok();
+}
+
+/// Prints the only result of a command, which has failed if that cannot be written.
+fn print_result(line: impl Display) -> Result<()> {
+    match writeln!(stdout(), "{line}") {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write to standard output"),
+    }
 }
 
 #[derive(Debug, thiserror::Error)]

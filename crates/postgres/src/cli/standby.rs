@@ -8,15 +8,30 @@ use tokio::time::sleep;
 
 use crate::log::{CommitGuarantee, Digest, Log, Refusal, Server, parse_position};
 use crate::protocol::{
-    Client, Endpoint, LogStream, Purpose, SqlError, find_obstacle, identify, within,
+    Client, Endpoint, Inspection, LogStream, Obstacle, Purpose, Replay, SqlError, identify, within,
 };
 use crate::service::STARTED_AT;
 
 /// The settings with which a standby holds back its replay.
-const DELAYS: [&str; 2] = ["recovery_min_apply_delay", "max_standby_streaming_delay"];
+const DELAYS: [&str; 3] =
+    ["recovery_min_apply_delay", "max_standby_streaming_delay", "max_standby_archive_delay"];
 /// Marks the standby's connection to the group, to distinguish it from its previous connection.
 const MARK: &str = "application_name=outrigger_take_over";
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Ends the sessions that the replay waits for: those that hold the lock which it wants, or for another
+/// conflict, those with a snapshot.
+const END_CONFLICTING_SESSIONS: &str = "
+    select pg_terminate_backend(session.pid)
+    from pg_stat_activity replay, pg_stat_activity session
+    where replay.backend_type = 'startup' and session.backend_type = 'client backend'
+      and case when replay.wait_event_type = 'Lock'
+               then session.pid in (select held.pid
+                                    from pg_locks wanted join pg_locks held using (database, relation)
+                                    where wanted.pid = replay.pid and not wanted.granted
+                                      and held.granted)
+               else replay.wait_event ~ '^(RecoveryConflict|BufferPin|BufferCleanup)'
+                    and session.backend_xmin is not null end";
 
 /// A superuser's connection to the standby that takes over.
 pub(super) struct Standby {
@@ -90,11 +105,32 @@ impl Standby {
     }
 
     pub(super) async fn check_obstacles(&mut self, slot: &str) -> Result<()> {
-        match find_obstacle(&mut self.client, slot).await? {
-            // A standby that receives all log from its own source does not need `ALTER SYSTEM`.
-            None | Some(Refusal::AlterSystemOff) => Ok(()),
+        match Inspection::of(&mut self.client, slot).await?.obstacle(None) {
+            // `take-over` resumes the replay, and a standby that receives all log from its own source
+            // does not need `ALTER SYSTEM`.
+            None | Some(Obstacle::Paused | Obstacle::Refused(Refusal::AlterSystemOff)) => Ok(()),
             Some(obstacle) => bail!(obstacle),
         }
+    }
+
+    /// Checks that PostgreSQL has not paused the replay for lack of a limit.
+    pub(super) async fn check_limits(&mut self) -> Result<()> {
+        ensure!(Replay::of(&mut self.client).await? != Replay::AtLimit, Obstacle::AtLimit);
+        Ok(())
+    }
+
+    /// Returns whether the standby has replayed all log that it can get for now.
+    pub(super) async fn waits_for_log(&mut self) -> Result<bool> {
+        let query = "select pid from pg_stat_activity
+                     where backend_type = 'startup'
+                       and wait_event in ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')";
+        Ok(!self.client.query(query).await?.is_empty())
+    }
+
+    /// Does what a delay of 0 would. A replay that waits already does not read that setting again.
+    pub(super) async fn end_conflicting_sessions(&mut self) -> Result<()> {
+        self.client.query(END_CONFLICTING_SESSIONS).await?;
+        Ok(())
     }
 
     /// Returns whether somebody has paused or delayed the replay.
@@ -106,7 +142,9 @@ impl Standby {
 
     /// Returns whether the standby has logged in to a node after [`Self::follow`].
     pub(super) async fn follows_group(&mut self) -> Result<bool> {
-        let query = format!("select pid from pg_stat_wal_receiver where conninfo ~ '{MARK}'");
+        let query = format!(
+            "select pid from pg_stat_wal_receiver where conninfo ~ '{MARK}' and status <> 'connecting'"
+        );
         Ok(!self.client.query(&query).await?.is_empty())
     }
 
@@ -170,9 +208,23 @@ impl Standby {
         .await
     }
 
+    /// Ends a pause that an administrator has asked for. Ending PostgreSQL's own would stop the server.
     pub(super) async fn resume_replay(&mut self) -> Result<()> {
-        self.client.query("select pg_wal_replay_resume()").await?;
-        Ok(())
+        within(self.client.timeout, async {
+            loop {
+                self.end_conflicting_sessions().await?;
+                match Replay::of(&mut self.client).await? {
+                    Replay::Running => return Ok(()),
+                    Replay::AtLimit => bail!(Obstacle::AtLimit),
+                    // Until the replay stands still, it may yet reach a record that raises a limit.
+                    Replay::Pausing => sleep(RELOAD_POLL_INTERVAL).await,
+                    Replay::Paused => {
+                        return self.client.query("select pg_wal_replay_resume()").await.map(drop);
+                    }
+                }
+            }
+        })
+        .await
     }
 
     pub(super) async fn remove_delays(&mut self) -> Result<()> {

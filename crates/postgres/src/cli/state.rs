@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use outrigger::NodeRole;
 use outrigger::wal::Lsn;
+use outrigger_input::parse_seconds;
 use tokio::time::{Instant, sleep};
 
 use super::group::Group;
@@ -21,17 +22,17 @@ pub(super) struct Check {
     #[arg(long)]
     json: bool,
     /// Wait up to this long until nothing needs attention
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-    wait: u32,
+    #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = parse_seconds)]
+    wait: Duration,
 }
 
 impl Check {
     pub(super) async fn run(self, group: &Group) -> Result<Verdict> {
-        let deadline = Instant::now() + Duration::from_secs(self.wait.into());
+        let began = Instant::now();
         let report = loop {
             match collect(group).await {
                 Ok(report) if report.findings.is_empty() => break report,
-                outcome if Instant::now() >= deadline => break outcome?,
+                outcome if began.elapsed() >= self.wait => break outcome?,
                 _ => sleep(POLL_INTERVAL).await,
             }
         };

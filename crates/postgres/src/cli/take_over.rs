@@ -4,7 +4,9 @@
 //!    now, and prove that it has the same log, and not only the same position. `--check` ends here.
 //! 2. Fence the primary. The group acknowledges nothing more to it, so its log stops growing.
 //! 3. Read the final position, and repeat the replay and the proof.
-//! 4. Confirm that the fence still holds and the target has not moved.
+//! 4. Let the standby replay any log that it has beyond that, because a promotion would stop a server
+//!    whose limits are too low for that log.
+//! 5. Confirm that the fence still holds and the target has not moved.
 //!
 //! A failure undoes what the command has changed, including a fence that nobody else relies on.
 //!
@@ -15,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use outrigger::wal::Lsn;
+use outrigger_input::parse_seconds;
 use tokio::time::{Instant, sleep};
 
 use super::group::{Group, PATIENCE, View, with_retries};
@@ -25,6 +28,9 @@ use crate::protocol::Endpoint;
 use crate::service::{RETRY_PAUSE, Request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// How long the replay of log that no acknowledged commit needs may stand still before it is left to
+/// the promotion.
+const REST_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args)]
 pub(super) struct TakeOver {
@@ -41,8 +47,8 @@ pub(super) struct TakeOver {
     #[arg(long)]
     synchronous_standby: bool,
     /// Give up when the standby makes no progress for this long
-    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
-    timeout: u16,
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_seconds)]
+    timeout: Duration,
     /// Go on although PostgreSQL may have acknowledged commits without the group
     #[arg(long)]
     accept_data_loss: bool,
@@ -95,12 +101,8 @@ impl TakeOver {
         ensure!(endpoints.len() == 1, "name one standby, not {}", endpoints.len());
 
         let mut endpoint = endpoints.remove(0);
-        endpoint.timeout = self.timeout();
+        endpoint.timeout = self.timeout;
         Ok(endpoint)
-    }
-
-    fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout.into())
     }
 
     /// Returns the standby, and the state of the group against which it is checked.
@@ -233,6 +235,7 @@ impl Attempt<'_> {
         self.set_fence(&checked.state).await?;
         let fenced = self.group.view().await?;
         self.catch_up(&fenced).await?;
+        self.replay_rest().await?;
 
         self.restore_settings().await?;
         self.verify_fence(&fenced.state).await
@@ -253,15 +256,42 @@ impl Attempt<'_> {
 
     /// Lifts any pause or delay of the replay. Returns why no setting can be changed, if so.
     async fn unblock_replay(&mut self) -> Result<Option<Refusal>> {
-        self.standby.resume_replay().await?;
+        let mut obstacle = None;
         if self.settings.is_none() {
             match self.standby.save_settings().await? {
-                Ok(settings) => self.settings = Some(settings),
-                Err(obstacle) => return Ok(Some(obstacle)),
+                Ok(settings) => {
+                    self.settings = Some(settings);
+                    self.standby.remove_delays().await?;
+                }
+                Err(refusal) => obstacle = Some(refusal),
             }
-            self.standby.remove_delays().await?;
         }
-        Ok(None)
+
+        self.standby.resume_replay().await?;
+        Ok(obstacle)
+    }
+
+    /// Waits until the standby has replayed the log that it has now, as its promotion would.
+    async fn replay_rest(&mut self) -> Result<()> {
+        let Progress { mut replayed, received } = self.standby.progress().await?;
+        let mut last_advance = Instant::now();
+
+        // A running primary keeps the standby busy, so its position at the beginning is enough.
+        let is_ahead = received > replayed;
+        while !self.standby.waits_for_log().await? && last_advance.elapsed() < REST_PATIENCE {
+            self.unblock_replay().await?;
+            sleep(POLL_INTERVAL).await;
+
+            let latest = self.standby.progress().await?.replayed;
+            if latest > replayed {
+                replayed = latest;
+                last_advance = Instant::now();
+            }
+            if replayed > received || (is_ahead && replayed == received) {
+                break;
+            }
+        }
+        self.standby.check_limits().await
     }
 
     /// Waits until the standby has replayed up to the target, and points it at the group whenever
@@ -270,7 +300,7 @@ impl Attempt<'_> {
     async fn replay(&mut self, view: &View) -> Result<()> {
         let log = view.state.log()?;
         let target = self.target(&view.state)?;
-        let timeout = self.options.timeout();
+        let timeout = self.options.timeout;
 
         // A standby blocks on an unresponsive host, so the node that has just answered is listed
         // first.
@@ -293,6 +323,10 @@ impl Attempt<'_> {
                 continue;
             }
 
+            self.standby.check_limits().await?;
+            if !self.options.check {
+                self.standby.end_conflicting_sessions().await?;
+            }
             if progress.replayed == target && self.standby.follows_group().await? {
                 break;
             }

@@ -9,7 +9,7 @@ use super::guarantee::CommitGuarantee;
 use super::history::{Branch, History};
 use super::refusal::Refusal;
 use super::retention::Retention;
-use super::scanner::{Digest, Scanner, System};
+use super::scanner::{Digest, PageFlags, Scanner, System};
 use crate::rules::Rule;
 
 /// What a PostgreSQL server says about itself.
@@ -188,12 +188,17 @@ impl Log {
         self.fence = Fence::EarlierTimelines;
     }
 
-    pub(super) fn append(&mut self, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
+    pub(super) fn append(
+        &mut self,
+        page_flags: PageFlags,
+        position: u64,
+        bytes: &[u8],
+    ) -> Result<(), Refusal> {
         Rule::KeepAcknowledged.require(position == self.scanner.received(), Refusal::Stale)?;
 
         // A scanner is unusable after an error, so feed a copy.
         let mut scanner = self.scanner.clone();
-        scanner.feed(bytes, self.source.history.timeline())?;
+        scanner.feed_with(page_flags, bytes, self.source.history.timeline())?;
         self.scanner = scanner;
         Ok(())
     }

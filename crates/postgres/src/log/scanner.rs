@@ -31,8 +31,9 @@ const XLP_XLOG_BLCKSZ: Range<usize> = 36..40;
 // The flags in `XLP_INFO`.
 const FIRST_IS_CONTRECORD: u64 = 1;
 const HAS_LONG_HEADER: u64 = 2;
-const FIRST_IS_OVERWRITE_CONTRECORD: u64 = 8;
 const ALL_FLAGS: u64 = 15;
+/// PostgreSQL 19 has removed `XLP_BKP_REMOVABLE`, and has given its value to the next flag.
+const FIRST_MAGIC_OF_19: u64 = 0xD120;
 
 // The fields of a record header.
 const XL_TOT_LEN: Range<usize> = 0..4;
@@ -45,6 +46,25 @@ const XL_CRC: Range<usize> = 20..24;
 const RM_XLOG_ID: u64 = 0;
 const RMGR_INFO_MASK: u64 = 0xF0;
 const XLOG_SWITCH: u64 = 0x40;
+
+/// Which meaning the flags of a page have.
+#[derive(Clone, Copy)]
+pub(crate) enum PageFlags {
+    /// That of the version whose magic number the page has.
+    ByMagic,
+    /// That of PostgreSQL 15 to 18.
+    Before19,
+}
+
+impl PageFlags {
+    /// Returns the value of `XLP_FIRST_IS_OVERWRITE_CONTRECORD`.
+    const fn first_is_overwrite_contrecord(self, magic: u64) -> u64 {
+        match self {
+            Self::ByMagic if magic >= FIRST_MAGIC_OF_19 => 4,
+            _ => 8,
+        }
+    }
+}
 
 /// The parameters that `initdb` has fixed for a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -196,11 +216,22 @@ impl Scanner {
     }
 
     /// Checks the next bytes of a server on `timeline`. After an error the scanner is unusable.
-    pub(crate) fn feed(&mut self, mut bytes: &[u8], timeline: u32) -> Result<(), Refusal> {
+    pub(crate) fn feed(&mut self, bytes: &[u8], timeline: u32) -> Result<(), Refusal> {
+        self.feed_with(PageFlags::ByMagic, bytes, timeline)
+    }
+
+    pub(crate) fn feed_with(
+        &mut self,
+        page_flags: PageFlags,
+        mut bytes: &[u8],
+        timeline: u32,
+    ) -> Result<(), Refusal> {
         while !bytes.is_empty() {
             match self.step {
                 Step::Padding { until } => self.skip_padding(&mut bytes, until),
-                _ if self.page_header_left() > 0 => self.read_page_header(&mut bytes, timeline)?,
+                _ if self.page_header_left() > 0 => {
+                    self.read_page_header(page_flags, &mut bytes, timeline)?;
+                }
                 Step::Header => self.read_record_header(&mut bytes)?,
                 Step::Body { left, checksum } => {
                     let part = self.consume(&mut bytes, left);
@@ -247,7 +278,12 @@ impl Scanner {
         length.saturating_sub(self.now.position % PAGE_BYTES)
     }
 
-    fn read_page_header(&mut self, bytes: &mut &[u8], newest_timeline: u32) -> Result<(), Refusal> {
+    fn read_page_header(
+        &mut self,
+        page_flags: PageFlags,
+        bytes: &mut &[u8],
+        newest_timeline: u32,
+    ) -> Result<(), Refusal> {
         let part = self.consume(bytes, self.page_header_left());
         self.page_header.extend(part);
         if self.page_header_left() > 0 {
@@ -256,7 +292,7 @@ impl Scanner {
 
         let header = std::mem::take(&mut self.page_header);
         self.check_page_header(&header, newest_timeline)?;
-        self.begin_page(&header)
+        self.begin_page(page_flags, &header)
     }
 
     /// Checks that a page belongs to this database, and to this place in its log.
@@ -287,14 +323,14 @@ impl Scanner {
     }
 
     /// Enters a page, and checks that it continues exactly the record that is unfinished.
-    fn begin_page(&mut self, header: &[u8]) -> Result<(), Refusal> {
+    fn begin_page(&mut self, page_flags: PageFlags, header: &[u8]) -> Result<(), Refusal> {
         let is_first_page = self.now.magic == 0;
         self.now.magic = field(header, XLP_MAGIC);
         self.now.timeline = field(header, XLP_TLI);
 
         let flags = field(header, XLP_INFO);
         let continued = field(header, XLP_REM_LEN);
-        if flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 {
+        if flags & page_flags.first_is_overwrite_contrecord(self.now.magic) != 0 {
             // The server crashed in the middle of a record, and has abandoned that record.
             self.expect_record();
         } else if is_first_page && continued > 0 {

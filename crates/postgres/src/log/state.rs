@@ -17,7 +17,7 @@ use super::guarantee::CommitGuarantee;
 use super::history::Branch;
 use super::refusal::Refusal;
 use super::retention::{Policy, WhenFull};
-use super::scanner::Digest;
+use super::scanner::{Digest, PageFlags};
 use super::switchover_request::{PrimaryTask, SwitchoverRequestChange, SwitchoverRequests};
 use crate::rules::Rule;
 
@@ -35,7 +35,8 @@ pub(crate) enum Command {
     /// Opens a session, if the state is still `seen`. `tail` is the digest of the server's bytes in
     /// [`super::Scanner::tail`], unless it has removed them.
     Connect { seen: Receipt, server: Arc<Server>, tail: Option<Digest> },
-    /// Adds the next bytes, which may end anywhere. A refusal closes the session.
+    /// As [`Self::AppendByMagic`], but reads the flags of every page as PostgreSQL 18 does. Stored logs
+    /// have this command, and so has a group with a node that does not know version 3.
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
     CommitGuarantee { seen: Revision, guarantee: CommitGuarantee, flushed: u64 },
@@ -58,6 +59,9 @@ pub(crate) enum Command {
     /// Records the settings of one node, and forgets those of nodes that are no `members`. It needs
     /// version 2 of the commands.
     Declare { node: String, policy: Policy, when_full: WhenFull, members: Vec<String> },
+    /// Adds the next bytes, which may end anywhere. A refusal closes the session. It needs version 3
+    /// of the commands.
+    AppendByMagic { session: u64, position: u64, bytes: Bytes },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -119,7 +123,10 @@ impl State {
         match *command {
             Command::Connect { seen, ref server, tail } => self.connect(seen, server, tail)?,
             Command::Append { session, position, ref bytes } => {
-                self.append(session, position, bytes)?;
+                self.append(PageFlags::Before19, session, position, bytes)?;
+            }
+            Command::AppendByMagic { session, position, ref bytes } => {
+                self.append(PageFlags::ByMagic, session, position, bytes)?;
             }
             Command::CommitGuarantee { seen, ref guarantee, flushed } => {
                 self.record_guarantee(seen, guarantee, flushed)?;
@@ -182,11 +189,19 @@ impl State {
         Ok(())
     }
 
-    fn append(&mut self, session: u64, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
+    fn append(
+        &mut self,
+        page_flags: PageFlags,
+        session: u64,
+        position: u64,
+        bytes: &[u8],
+    ) -> Result<(), Refusal> {
         Rule::OneSession.require(session == self.session, Refusal::Stale)?;
 
         let log = self.log_mut()?;
-        if let Err(refusal) = log.check_budget().and_then(|()| log.append(position, bytes)) {
+        if let Err(refusal) =
+            log.check_budget().and_then(|()| log.append(page_flags, position, bytes))
+        {
             self.close_session();
             return Err(refusal);
         }

@@ -17,8 +17,14 @@ use super::wire::{SqlError, Wire, code, tag};
 
 /// The code with which a client asks for TLS, in the place of a protocol version.
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
-/// Timeouts that keep an abandoned connection from occupying one of the server's few walsenders.
-const SESSION_LIMITS: &str = "-c tcp_keepalives_idle=10 -c lock_timeout=5s";
+/// The first two keep an abandoned connection from occupying one of the server's few walsenders. The
+/// others are a site's limits for its applications, and would interrupt a failover.
+const SESSION_LIMITS: &str =
+    "-c tcp_keepalives_idle=10 -c lock_timeout=5s -c statement_timeout=0 -c idle_session_timeout=0";
+/// A hot standby refuses every query of a session whose default is `serializable`.
+const ISOLATION: &str = "read committed";
+/// The most that `postgres-protocol` computes, so that a server cannot keep a client busy for hours.
+const MAX_SCRAM_ITERATIONS: u32 = 100_000;
 /// Our queries run as a superuser or a replication role, so they must never resolve a name to a
 /// function or operator that an ordinary role has created (CVE-2018-1058). As a parameter of the
 /// startup message, this overrides `options` and the settings of the role and the database.
@@ -27,6 +33,9 @@ const SEARCH_PATH: &str = "pg_catalog";
 // The kinds of authentication message.
 const AUTHENTICATED: u32 = 0;
 const CLEARTEXT: u32 = 3;
+const MD5: u32 = 5;
+const GSS: u32 = 7;
+const SSPI: u32 = 9;
 const SASL: u32 = 10;
 const SASL_CONTINUE: u32 = 11;
 const SASL_FINAL: u32 = 12;
@@ -194,8 +203,12 @@ fn put_startup(
     purpose: Purpose<'_>,
     database: &str,
 ) -> Result<()> {
-    let mut parameters =
-        vec![("user", endpoint.user()), ("database", database), ("search_path", SEARCH_PATH)];
+    let mut parameters = vec![
+        ("user", endpoint.user()),
+        ("database", database),
+        ("search_path", SEARCH_PATH),
+        ("default_transaction_isolation", ISOLATION),
+    ];
     let mut options =
         format!("{SESSION_LIMITS} {}", endpoint.setting("options").unwrap_or_default());
     let mut application_name = "outrigger-pg";
@@ -216,7 +229,7 @@ fn put_startup(
 }
 
 async fn authenticate(wire: &mut Wire, endpoint: &Endpoint, database: &str) -> Result<()> {
-    let (method, _) = receive_authentication(wire).await?;
+    let (method, mechanisms) = receive_authentication(wire).await?;
     if endpoint.requires_channel_binding() {
         let can_bind = method == SASL && wire.channel_binding.is_some();
         ensure!(can_bind, "the server does not offer channel binding");
@@ -235,13 +248,20 @@ async fn authenticate(wire: &mut Wire, endpoint: &Endpoint, database: &str) -> R
             endpoint.permit_login("password")?;
             frontend::password_message(&endpoint.password(database)?, &mut wire.output)?;
         }
+        SASL if mechanisms.starts_with(b"OAUTHBEARER") => bail!(unsupported_login("OAuth")),
         SASL => {
             endpoint.permit_login("scram-sha-256")?;
             scram(wire, &endpoint.password(database)?).await?;
         }
-        _ => bail!("the server asks for an unsupported kind of login; use scram-sha-256 or cert"),
+        MD5 => bail!("{}, and set the role's password again", unsupported_login("an MD5 password")),
+        GSS | SSPI => bail!(unsupported_login("GSSAPI or SSPI")),
+        _ => bail!(unsupported_login(&format!("the kind of login with the number {method}"))),
     }
     Ok(())
+}
+
+fn unsupported_login(kind: &str) -> String {
+    format!("the server asks for {kind}, which is not supported; use scram-sha-256 or cert")
 }
 
 /// Returns the kind of the next authentication message, and the rest of its body.
@@ -264,6 +284,15 @@ async fn scram(wire: &mut Wire, password: &[u8]) -> Result<()> {
 
     let (kind, challenge) = receive_authentication(wire).await?;
     ensure!(kind == SASL_CONTINUE, "the server skips the challenge of SCRAM");
+    let iterations = String::from_utf8_lossy(&challenge)
+        .split(',')
+        .find_map(|attribute| attribute.strip_prefix("i=")?.parse::<u32>().ok());
+    if let Some(iterations) = iterations.filter(|count| *count > MAX_SCRAM_ITERATIONS) {
+        bail!(
+            "the role's password is stored with {iterations} SCRAM iterations, and at most \
+             {MAX_SCRAM_ITERATIONS} are supported; lower scram_iterations, and set the password again"
+        );
+    }
     scram.update(&challenge)?;
     frontend::sasl_response(scram.message(), &mut wire.output)?;
 

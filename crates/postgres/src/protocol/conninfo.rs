@@ -5,21 +5,24 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fmt, fs};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
+use outrigger_input::read_text;
 use tokio_postgres::config::{Config, Host};
 
 /// Settings under the names of libpq's environment variables, such as `PGUSER`.
 pub(crate) type Environment = BTreeMap<String, String>;
 
 /// The keys that we parse ourselves, and do not pass to `tokio-postgres`.
-const OWN_KEYS: [&str; 8] = [
+const OWN_KEYS: [&str; 10] = [
     "sslmode",
     "sslrootcert",
+    "sslcrl",
+    "sslcrldir",
     "sslcert",
     "sslkey",
     "channel_binding",
@@ -27,7 +30,7 @@ const OWN_KEYS: [&str; 8] = [
     "require_auth",
     "gssencmode",
 ];
-/// Keys of libpq that are safe to ignore. `sslcrl` is not, because a revoked certificate would pass.
+/// Keys of libpq that are safe to ignore.
 const IGNORED_KEYS: [&str; 9] = [
     "client_encoding",
     "fallback_application_name",
@@ -97,7 +100,7 @@ impl Endpoint {
         settings.retain(|_, value| !value.is_empty());
         let setting = |key, default| settings.get(&variable(key)).map_or(default, String::as_str);
 
-        let hosts = hosts(&config, setting("host", SOCKET_DIR));
+        let hosts = hosts(&config, setting("host", SOCKET_DIR))?;
         let defaults: Config = format!("port={}", setting("port", "5432")).parse()?;
         let ports = match config.get_ports() {
             [] => defaults.get_ports(),
@@ -115,9 +118,20 @@ impl Endpoint {
             ensure!(LOGIN_METHODS.contains(&method), "`require_auth` has no method {method:?}");
         }
 
+        ensure!(
+            setting("sslcrldir", "").is_empty(),
+            "`sslcrldir` and PGSSLCRLDIR are not supported; put the revocation lists into one file, \
+             and name it with `sslcrl`"
+        );
+        if let Some(lists) = settings.get(&variable("sslcrl")) {
+            let is_missing = matches!(Path::new(lists).try_exists(), Ok(false));
+            ensure!(!is_missing, "the revocation list {lists:?} does not exist");
+        }
+
         let ignore_case = false;
-        let Ok(ssl_mode) = SslMode::from_str(setting("sslmode", "prefer"), ignore_case) else {
-            bail!("`sslmode` is invalid");
+        let default_mode = if setting("requiressl", "") == "1" { "require" } else { "prefer" };
+        let Ok(ssl_mode) = SslMode::from_str(setting("sslmode", default_mode), ignore_case) else {
+            bail!("`sslmode` must be disable, allow, prefer, require, verify-ca or verify-full");
         };
         let timeout = config.get_connect_timeout().copied().unwrap_or(DEFAULT_TIMEOUT);
 
@@ -183,7 +197,7 @@ impl Endpoint {
         let path = self
             .file("passfile", ".pgpass")
             .context("the server asks for a password; give one in .pgpass or PGPASSWORD")?;
-        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path:?}"))?;
+        let text = read_text(&path)?;
         let is_private = fs::metadata(&path)?.permissions().mode() & 0o077 == 0;
         ensure!(is_private, "other users have access to {path:?}; run chmod 600 on it");
 
@@ -213,17 +227,23 @@ fn variable(key: &str) -> String {
     format!("PG{}", key.replace('_', "").to_uppercase())
 }
 
-fn hosts(config: &Config, default: &str) -> Vec<String> {
+fn hosts(config: &Config, default: &str) -> Result<Vec<String>> {
     let name = |host: &Host| match host {
         Host::Tcp(name) => name.clone(),
         Host::Unix(dir) => dir.display().to_string(),
     };
 
-    match (config.get_hosts(), config.get_hostaddrs()) {
+    let given: Vec<String> = match (config.get_hosts(), config.get_hostaddrs()) {
         ([], []) => default.split(',').map(str::to_owned).collect(),
         ([], addresses) => addresses.iter().map(ToString::to_string).collect(),
         (hosts, _) => hosts.iter().map(name).collect(),
-    }
+    };
+
+    let parse = |host: &String| match host.trim_start() {
+        socket_dir if socket_dir.starts_with('/') => Ok(socket_dir.to_owned()),
+        host => outrigger_input::Host::parse(host),
+    };
+    Ok(given.iter().map(parse).collect::<Result<_, _>>()?)
 }
 
 /// Moves the values of [`OWN_KEYS`] into `settings`, and parses the rest of the string.

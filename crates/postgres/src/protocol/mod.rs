@@ -10,6 +10,6 @@ mod wire;
 
 pub(crate) use client::{Client, Purpose, SSL_REQUEST, within};
 pub(crate) use conninfo::{Endpoint, Environment};
-pub(crate) use obstacle::find_obstacle;
+pub(crate) use obstacle::{Inspection, Obstacle, Replay};
 pub(crate) use stream::{LogStream, REPORT_INTERVAL, identify};
 pub(crate) use wire::{Socket, SqlError, Wire, code, tag};

@@ -1,5 +1,6 @@
 //! Reading the log of a server, as a standby does.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::client::{Client, within};
 use super::wire::{SqlError, Wire, code, tag};
 use crate::log::{CommitGuarantee, Digest, History, Log, Refusal, Server, System, parse_position};
 
+const MAJOR_VERSIONS: RangeInclusive<u32> = 15..=19;
 /// The tag of `XLogData`, the position of its bytes, the end of the server's log, and the time.
 const XLOG_DATA_HEADER: usize = 1 + 8 + 8 + 8;
 /// How far back the history files of abandoned timelines are fetched.
@@ -21,8 +23,7 @@ pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Asks a server about itself, over a connection for replication.
 pub(crate) async fn identify(client: &mut Client) -> Result<Server> {
     let version = client.value("SHOW server_version").await?;
-    let major = version.get(..2).and_then(|digits| digits.parse().ok());
-    ensure!(major >= Some(15), "the server is PostgreSQL {version}, and 15 or later is needed");
+    check_version(&version)?;
 
     // ORDER: a standby can be promoted at any time, so its timeline is asked for after its role.
     let is_standby = client.value("SHOW in_hot_standby").await? != "off";
@@ -39,6 +40,21 @@ pub(crate) async fn identify(client: &mut Client) -> Result<Server> {
         is_standby,
         guarantee: CommitGuarantee::Unknown,
     })
+}
+
+/// Refuses a major version whose log we cannot read. Any of them may change the layout of the pages,
+/// which would show only when commits stop.
+fn check_version(version: &str) -> Result<()> {
+    let digits = version.split(|letter: char| !letter.is_ascii_digit()).next();
+    let (oldest, newest) = MAJOR_VERSIONS.into_inner();
+    ensure!(
+        digits
+            .and_then(|digits| digits.parse().ok())
+            .is_some_and(|it| MAJOR_VERSIONS.contains(&it)),
+        "the server is PostgreSQL {version}, but this release knows only the log of {oldest} to \
+         {newest}"
+    );
+    Ok(())
 }
 
 async fn segment_bytes(client: &mut Client) -> Result<u64> {
@@ -214,5 +230,20 @@ impl LogStream {
             [tag::STANDBY_STATUS, positions.as_flattened(), &Wire::now(), &[wants_reply.into()]];
         self.client.wire.put(tag::COPY_DATA, &status);
         self.client.wire.flush().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_version;
+
+    #[test]
+    fn only_major_versions_whose_log_is_known_are_accepted() {
+        for version in ["15.4 (Debian 15.4-1)", "18.6", "19beta1"] {
+            check_version(version).unwrap();
+        }
+        for version in ["14.9", "9.6.24", "20devel", "150", ""] {
+            assert!(check_version(version).is_err(), "{version}");
+        }
     }
 }

@@ -1,17 +1,20 @@
 //! TLS 1.3 towards a server, with the checks that libpq makes for each `sslmode`.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use outrigger_input::PemFile;
 use ring::digest::{SHA256, SHA384, SHA512, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor as verify_chain;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor as verify_chain,
+};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -39,20 +42,21 @@ pub(super) async fn connect(socket: TcpStream, endpoint: &Endpoint) -> Result<Wi
 
 fn client_config(endpoint: &Endpoint) -> Result<ClientConfig> {
     let roots = match endpoint.file("sslrootcert", ".postgresql/root.crt") {
-        Some(path) => Some(certificates(&path)?),
+        Some(path) => Some(PemFile::read(&path)?.certificates()?),
         None if endpoint.ssl_mode >= SslMode::VerifyCa => bail!("this sslmode needs sslrootcert"),
         None => None,
     };
 
     #[expect(deprecated, reason = "the nodes use this provider too, and the other one needs C")]
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = Verifier {
+        revocations: revocation_verifier(endpoint, roots.as_deref(), &provider)?,
         roots,
         mode: endpoint.ssl_mode,
         is_bound: endpoint.requires_channel_binding(),
         algorithms: provider.signature_verification_algorithms,
     };
-    let builder = ClientConfig::builder_with_provider(provider.into())
+    let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
@@ -62,15 +66,39 @@ fn client_config(endpoint: &Endpoint) -> Result<ClientConfig> {
     };
     let key_path =
         endpoint.file("sslkey", ".postgresql/postgresql.key").context("sslkey is missing")?;
-    let key = PrivateKeyDer::from_pem_file(&key_path)
-        .with_context(|| format!("cannot read {key_path:?}"))?;
-    Ok(builder.with_client_auth_cert(certificates(&chain_path)?, key)?)
+    let chain = PemFile::read(&chain_path)?.certificates()?;
+    builder.with_client_auth_cert(chain, PemFile::read(&key_path)?.key()?).with_context(|| {
+        format!(
+            "cannot use {key_path:?}; it must be the certificate's RSA, P-256, P-384 or Ed25519 key"
+        )
+    })
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .with_context(|| format!("cannot read {path:?}"))
+/// Returns a verifier for the revocation lists that libpq would use: none without roots.
+fn revocation_verifier(
+    endpoint: &Endpoint,
+    roots: Option<&[CertificateDer<'static>]>,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Option<Arc<WebPkiServerVerifier>>> {
+    let Some((roots, path)) = roots.zip(endpoint.file("sslcrl", ".postgresql/root.crl")) else {
+        return Ok(None);
+    };
+
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(roots.iter().cloned());
+
+    // As in libpq, each issuer in the chain needs a list that has not expired.
+    let verifier = WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider))
+        .with_crls(PemFile::read(&path)?.revocation_lists()?)
+        .enforce_revocation_expiration()
+        .build()
+        .with_context(|| {
+            format!(
+                "cannot use the revocation list {path:?}; it must have version 2, which \
+                 `openssl ca` writes if its configuration has `crlnumber`"
+            )
+        })?;
+    Ok(Some(verifier))
 }
 
 /// Hashes a certificate as its signature does (RFC 5929).
@@ -94,6 +122,8 @@ fn end_point_hash(certificate: &[u8]) -> Vec<u8> {
 struct Verifier {
     /// Without roots, any certificate is accepted.
     roots: Option<Vec<CertificateDer<'static>>>,
+    /// Checks the chain in place of `roots`, if there are revocation lists.
+    revocations: Option<Arc<WebPkiServerVerifier>>,
     mode: SslMode,
     /// Whether the login is bound to the certificate, so that the server must own its key.
     is_bound: bool,
@@ -109,8 +139,17 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // A self-signed certificate is its own root.
-        if let Some(roots) = &self.roots
+        if let Some(verifier) = &self.revocations {
+            // That verifier checks the name last. Whether it matters depends on the mode.
+            match verifier.verify_server_cert(leaf, chain, name, &[], now) {
+                Ok(_)
+                | Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                    ..
+                })) => {}
+                Err(error) => return Err(error),
+            }
+        } else if let Some(roots) = &self.roots
+            // A self-signed certificate is its own root.
             && !roots.contains(leaf)
         {
             let mut store = RootCertStore::empty();

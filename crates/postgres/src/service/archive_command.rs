@@ -35,24 +35,38 @@ impl Drop for Shell {
     }
 }
 
-/// Archives the file `name` in `dir`. Calls `on_overdue` if the command is still running after
+/// Archives the file `name` in `dir`, which is below `data_dir`.
+/// Calls `on_overdue` if the command is still running after
 /// [`OVERDUE`].
 pub(super) async fn run(
     command: &str,
+    data_dir: &Path,
     dir: &Path,
     name: &str,
     on_overdue: impl Fn(&Error),
 ) -> Result<()> {
     // Use a file, because a pipe would stay open for as long as any daemon that the command has
     // started.
-    let output = tempfile::tempfile().context("cannot create a file for the command's output")?;
+    let output = tempfile::tempfile_in(data_dir).with_context(|| {
+        format!("cannot create a file for the command's output in {data_dir:?}")
+    })?;
     let failure = |what: String| {
         let printed = read_end(&output).unwrap_or_else(|error| error.to_string());
         anyhow!("archive_command {what}: {}", cause(&printed))
     };
 
-    let child = Command::new("/bin/sh")
-        .args(["-c", &expand(command, dir, name)])
+    // pgBackRest takes a relative path only from inside PostgreSQL's own directory. But the shell would
+    // split or run a part of some absolute ones, and quotes would clash with those of the command. The
+    // names below `data_dir` are ours, and need none.
+    let mut shell = Command::new("/bin/sh");
+    let mut path = dir.join(name);
+    if !is_one_word(&path) {
+        path = path.strip_prefix(data_dir)?.to_owned();
+        shell.current_dir(data_dir);
+    }
+
+    let child = shell
+        .args(["-c", &expand(command, &path, name)])
         // Only the node reports to systemd.
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
@@ -74,9 +88,15 @@ pub(super) async fn run(
     if status.success() { Ok(()) } else { Err(failure(format!("fails for {name} ({status})"))) }
 }
 
+/// Returns whether a shell leaves a path as it is, with or without quotes around it.
+fn is_one_word(path: &Path) -> bool {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+,:@=".contains(letter);
+    path.to_str().is_some_and(|text| text.chars().all(is_plain))
+}
+
 /// Replaces `%f`, `%p` and `%%` as PostgreSQL does.
-fn expand(command: &str, dir: &Path, name: &str) -> String {
-    let path = dir.join(name).display().to_string();
+fn expand(command: &str, path: &Path, name: &str) -> String {
+    let path = path.display().to_string();
     let parts: Vec<String> =
         command.split("%%").map(|part| part.replace("%f", name).replace("%p", &path)).collect();
     parts.join("%")
@@ -115,7 +135,23 @@ fn cause(printed: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::cause;
+    use std::fs;
+
+    use super::{cause, run};
+
+    #[tokio::test]
+    async fn the_path_of_a_file_stays_one_word_with_and_without_quotes() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["plain", "fast disk", "it's", "$(exit)", "a\"b", "100%f", "*"] {
+            let data_dir = root.path().join(name);
+            let dir = data_dir.join("store");
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("01"), "wal").unwrap();
+
+            let command = r#"test "$(cat %p '%p' "%p")" = walwalwal"#;
+            run(command, &data_dir, &dir, "01", |_| {}).await.expect(name);
+        }
+    }
 
     #[test]
     fn the_cause_is_reported_instead_of_the_stack_trace_after_it() {

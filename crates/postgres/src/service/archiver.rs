@@ -57,12 +57,13 @@ pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
 /// Archives the new history files, or else one segment. Returns how far the log is archived then.
 async fn archive_next(service: &Service, command: &str, segments: &Segments) -> Result<u64> {
     let Segments { dir, log, .. } = segments;
+    let data_dir = &service.config.node.data_dir;
     let on_overdue = |error: &anyhow::Error| service.note_failure(ARCHIVE, error);
 
     for (name, _) in log.source.history.files(log.archived_timeline, log.timeline()) {
         let marker = marker(dir, &name);
         spawn_blocking(move || write_file(&marker, &[])).await??;
-        archive_command::run(command, dir, &name, on_overdue).await?;
+        archive_command::run(command, data_dir, dir, &name, on_overdue).await?;
     }
 
     let segment = log.source.system.segment(log.archived);
@@ -74,7 +75,7 @@ async fn archive_next(service: &Service, command: &str, segments: &Segments) -> 
     let waiting = segments.clone();
     spawn_blocking(move || mark_ready(&waiting)).await??;
 
-    archive_command::run(command, dir, &log.file_name(log.archived), on_overdue).await?;
+    archive_command::run(command, data_dir, dir, &log.file_name(log.archived), on_overdue).await?;
     Ok(segment.end)
 }
 

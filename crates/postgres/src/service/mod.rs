@@ -22,6 +22,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, OnDisk, PrimaryGuard, ReadLevel};
+use outrigger_input::join_address;
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
 use tokio::net::{TcpListener, TcpStream};
@@ -66,7 +67,7 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
     let servers = Endpoint::parse(&config.postgresql).context("`postgresql` is invalid")?;
     let node_address = config.node.listen.as_ref().unwrap_or(&config.node.address);
     let (host, port) = client_address(node_address)?;
-    let clients = listen(&format!("{host}:{port}")).await?;
+    let clients = listen(&join_address(host, port)).await?;
 
     // ORDER: the node registers its metrics when it opens.
     let pages = match &config.metrics {

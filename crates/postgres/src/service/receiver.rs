@@ -21,6 +21,7 @@ use crate::log::{Command, CommitGuarantee, Log, Mode, Receipt, Refusal};
 use crate::protocol::{
     Client, Endpoint, LogStream, Purpose, REPORT_INTERVAL, SqlError, code, identify,
 };
+use crate::version;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a standby is watched over one connection, because its address may move.
@@ -42,7 +43,7 @@ struct Candidate<'a> {
     connect: Command,
 }
 
-/// The outcome of one committed [`Command::Append`].
+/// The outcome of one committed [`Command::AppendByMagic`].
 struct Appended {
     acknowledged: u64,
     duration: Duration,
@@ -168,9 +169,8 @@ async fn run_session(service: &Service, primary: &Primary, candidate: Candidate<
     };
     tracing::info!(server = %endpoint, from = %Lsn(opened.end), "streaming");
 
-    let max_silence = service.config.node.takeover * 3;
     tokio::select! {
-        failure = relay(primary, endpoint, stream, opened, max_silence) => failure,
+        failure = relay(service, primary, endpoint, stream, opened) => failure,
         failure = supervise(service, endpoint, opened) => failure,
     }
 }
@@ -200,12 +200,17 @@ async fn supervise(service: &Service, server: &Endpoint, opened: Receipt) -> Res
 
 /// Writes the stream into the group, and tells the server what has been committed.
 async fn relay(
+    service: &Service,
     primary: &Primary,
     server: &Endpoint,
     mut stream: LogStream,
     opened: Receipt,
-    max_silence: Duration,
 ) -> Result<()> {
+    let session = opened.session;
+    let max_silence = service.config.node.takeover * 3;
+    let lowest_version = service.node.status().borrow().command_version;
+    let is_by_magic = lowest_version.is_some_and(|lowest| lowest >= version::APPEND_BY_MAGIC);
+
     // The bytes that are received but not yet in a command, and the position of the first one.
     let mut pending = BytesMut::new();
     let mut position = opened.end;
@@ -245,7 +250,11 @@ async fn relay(
 
                 let length = pending.len().min(COMMAND_BYTES);
                 let bytes = pending.split_to(length).freeze();
-                let command = Command::Append { session: opened.session, position, bytes };
+                let command = if is_by_magic {
+                    Command::AppendByMagic { session, position, bytes }
+                } else {
+                    Command::Append { session, position, bytes }
+                };
                 writes.push_back(append(primary, command, is_inline));
                 position += length as u64;
             }
@@ -263,10 +272,14 @@ async fn relay(
 
 async fn append(primary: &Primary, command: Command, is_inline: bool) -> Result<Appended> {
     let began = Instant::now();
-    let reply = if is_inline {
-        primary.write_with(command, WriteOptions::new().inline()).await?.reply
-    } else {
-        primary.write(command).await?
-    };
+    let mut options = WriteOptions::new();
+    if is_inline {
+        options = options.inline();
+    }
+    if matches!(command, Command::AppendByMagic { .. }) {
+        options = options.require_version(version::APPEND_BY_MAGIC);
+    }
+
+    let reply = primary.write_with(command, options).await?.reply;
     Ok(Appended { acknowledged: reply?.acknowledged, duration: began.elapsed() })
 }

@@ -208,8 +208,8 @@ impl Report {
         let problem_of = |survey: &Survey| stream_problem(survey, state, &name, &failures);
 
         // A primary without a stream is less urgent while another one has it.
-        let has_source = surveys.iter().flatten().any(|survey| problem_of(survey).is_none());
-        let urgency = if has_source { Kind::Server } else { Kind::NotStreaming };
+        let source = surveys.iter().flatten().find(|survey| problem_of(survey).is_none());
+        let urgency = if source.is_some() { Kind::Server } else { Kind::NotStreaming };
 
         if let Some(log) = &state.log
             && state.promotion_target(true).is_ok()
@@ -221,7 +221,7 @@ impl Report {
             self.add(Kind::NotProtected, "generation", Refusal::NewGeneration);
         }
 
-        for (endpoint, survey) in service.servers.iter().zip(surveys) {
+        for (endpoint, survey) in service.servers.iter().zip(&surveys) {
             let survey = match survey {
                 Ok(survey) => survey,
                 Err(error) => {
@@ -233,21 +233,21 @@ impl Report {
 
             if survey.server.is_standby {
                 if let Some(log) = &state.log
-                    && let Some(problem) = standby_problem(&survey, log)
+                    && let Some(problem) = standby_problem(survey, source, log)
                 {
                     self.add(Kind::Server, endpoint, problem);
                 }
                 self.report_take_over_check(&survey.server.address, state);
-            } else if let Some(problem) = problem_of(&survey) {
+            } else if let Some(problem) = problem_of(survey) {
                 self.add(urgency, endpoint, problem);
-            } else if let Some(problem) = protection_problem(&survey, state, &name) {
+            } else if let Some(problem) = protection_problem(survey, state, &name) {
                 self.guarantee = None;
                 self.add(Kind::NotProtected, endpoint, problem);
             }
 
-            self.check_overrides(&survey);
-            self.check_slot(&survey);
-            self.servers.push(survey.server);
+            self.check_overrides(survey);
+            self.check_slot(survey);
+            self.servers.push(survey.server.clone());
         }
 
         if self.servers.iter().all(|server| server.is_standby) {
@@ -294,10 +294,10 @@ impl Report {
             self.note(&server.address, message);
         }
 
-        if let Some(limit) = &survey.slot_limit {
+        for limit in &survey.slot_limits {
             let message = format!(
-                "max_slot_wal_keep_size is {limit}; if the group falls further behind, commits \
-                 stop until you restore the log or reset"
+                "{limit}; if the group's slot exceeds that, commits stop until you restore the log \
+                 or reset"
             );
             self.note(&server.address, message);
         }
@@ -396,7 +396,12 @@ fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<Stri
         return None;
     }
     if !server.guarantee.is_given() {
-        return Some(format!("the primary does not wait for {name}: {}", server.guarantee));
+        let mut problem = format!("the primary does not wait for {name}: {}", server.guarantee);
+        if survey.has_patroni && listed.is_empty() {
+            problem += "; Patroni removes that setting before its version 3.3.2, and with \
+                        synchronous_mode";
+        }
+        return Some(problem);
     }
 
     let StandbyNames { needed, names } = StandbyNames::parse(listed);
@@ -420,12 +425,12 @@ fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<Stri
 }
 
 /// Returns what would hinder a failover to this standby.
-fn standby_problem(survey: &Survey, log: &Log) -> Option<String> {
+fn standby_problem(survey: &Survey, source: Option<&Survey>, log: &Log) -> Option<String> {
     let server = &survey.server;
     if let Err(refusal) = log.compare_history(server, server.flushed.min(log.end())) {
         return Some(refusal.to_string());
     }
-    if let Some(obstacle) = &survey.obstacle {
+    if let Some(obstacle) = survey.inspection.obstacle(source.map(|source| &source.inspection)) {
         return Some(obstacle.to_string());
     }
     if !survey.is_following {

@@ -3,8 +3,8 @@
 use anyhow::Result;
 
 use super::Service;
-use crate::log::{CommitGuarantee, Log, Refusal, Server, parse_position};
-use crate::protocol::{Client, Endpoint, Purpose, find_obstacle, identify};
+use crate::log::{CommitGuarantee, Log, Server, parse_position};
+use crate::protocol::{Client, Endpoint, Inspection, Purpose, identify};
 
 /// The name of each connected standby, and whether it has logged in with the group's role.
 const STANDBYS: &str = "select lower(application_name), usename = user from pg_stat_replication";
@@ -19,12 +19,23 @@ const SETTINGS: &str = "
     from pg_settings
     where name = 'synchronous_commit'";
 
+/// From PostgreSQL 19 on, a receiver has a row while it connects. Only a member of `pg_read_all_stats`
+/// sees its status.
 const REPLAY: &str = "
-    select pg_last_wal_replay_lsn(), (select pid from pg_stat_wal_receiver),
+    select pg_last_wal_replay_lsn(),
+           (select pid from pg_stat_wal_receiver where status is distinct from 'connecting'),
            current_setting('primary_slot_name')";
 
-const KEPT_LOG: &str =
-    "select current_setting('max_slot_wal_keep_size'), current_setting('wal_keep_size')";
+/// The settings with which a server invalidates a slot, if they are switched on.
+const SLOT_LIMITS: &str = "
+    select name || ' is ' || current_setting(name)
+    from pg_settings
+    where name in ('max_slot_wal_keep_size', 'idle_replication_slot_timeout') and setting <> boot_val";
+
+/// The value of `wal_keep_size`, and whether Patroni is connected.
+const MANAGEMENT: &str = "
+    select current_setting('wal_keep_size'),
+           exists (select from pg_stat_activity where application_name like 'Patroni%')";
 
 const OVERRIDES: &str = "
     select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname)
@@ -60,10 +71,10 @@ pub(super) struct Survey {
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
     pub(super) is_slot_lost: bool,
-    /// The value of `max_slot_wal_keep_size`, if that sets a limit.
-    pub(super) slot_limit: Option<String>,
-    /// What would keep it from taking over as a standby.
-    pub(super) obstacle: Option<Refusal>,
+    /// The settings that could invalidate the group's slot, each with its value.
+    pub(super) slot_limits: Vec<String>,
+    pub(super) has_patroni: bool,
+    pub(super) inspection: Inspection,
     /// The roles and databases with another `synchronous_commit`.
     pub(super) overrides: String,
 }
@@ -115,7 +126,7 @@ impl Service {
         }
 
         let [retained_from, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
-        let [slot_limit, keep_size] = client.row(KEPT_LOG).await?;
+        let [keep_size, has_patroni] = client.row(MANAGEMENT).await?;
         let overrides = client.query(OVERRIDES).await?.concat().join(", ");
 
         Ok(Survey {
@@ -127,8 +138,9 @@ impl Service {
             standbys,
             idle_slot: parse_position(&retained_from).ok(),
             is_slot_lost: is_lost == "t",
-            slot_limit: (slot_limit != "-1").then_some(slot_limit),
-            obstacle: find_obstacle(client, name).await?,
+            slot_limits: client.query(SLOT_LIMITS).await?.concat(),
+            has_patroni: has_patroni == "t",
+            inspection: Inspection::of(client, name).await?,
             overrides,
         })
     }

@@ -161,6 +161,12 @@ fn version_2_of_the_commands_adds_declare() {
 }
 
 #[test]
+fn version_3_of_the_commands_adds_append_by_magic() {
+    let command = Command::AppendByMagic { session: 1, position: 2, bytes: b"wal"[..].into() };
+    assert_eq!(postcard::to_stdvec(&command).unwrap(), b"\x0c\x01\x02\x03wal");
+}
+
+#[test]
 fn every_refusal_equals_its_fixture() {
     let mut text = String::new();
     for (_, answer) in samples::<Result<u64, Refusal>>() {
@@ -169,7 +175,7 @@ fn every_refusal_equals_its_fixture() {
         text += &format!("{for_commands}\n{}\n", for_nodes.escape_ascii());
     }
 
-    // Version 2 of the commands adds no refusal.
+    // Versions 2 and 3 of the commands add no refusal.
     assert_fixture(&format!("refusals-1-{}", version::REQUESTS), text.as_bytes());
 }
 

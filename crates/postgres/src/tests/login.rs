@@ -56,7 +56,33 @@ fn a_key_of_libpq_is_ignored_only_if_that_weakens_no_check() {
     let harmless = "gssencmode=disable sslsni=1 keepalives_count=3 target_session_attrs=primary";
     assert!(Endpoint::parse_in(harmless, [].into()).is_ok());
 
-    for conninfo in ["sslcrl=revoked.pem", "gssencmode=require", "require_auth=!pasword"] {
+    for conninfo in
+        ["sslcrl=missing.pem", "sslcrldir=/etc/ssl", "gssencmode=require", "require_auth=!pasword"]
+    {
         assert!(Endpoint::parse_in(conninfo, [].into()).is_err(), "{conninfo}");
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_cannot_be_performed_is_named() {
+    let message = |kind: u32, body: &[u8]| {
+        let length = 8 + u32::try_from(body.len()).unwrap();
+        [b"R", &length.to_be_bytes()[..], &kind.to_be_bytes(), body].concat()
+    };
+    let scram = [message(10, b"SCRAM-SHA-256\0\0"), message(11, b"r=x,s=eA==,i=600000")].concat();
+
+    for (request, cause) in [
+        (message(5, b"salt"), "MD5"),
+        (message(7, b""), "GSSAPI"),
+        (message(10, b"OAUTHBEARER\0\0"), "OAuth"),
+        (scram, "600000 SCRAM iterations"),
+    ] {
+        let endpoints = Endpoint::parse_in("password=secret", [].into()).unwrap();
+        let (client, mut server) = duplex(4096);
+        server.write_all(&request).await.unwrap();
+
+        let login = Client::log_in(Wire::new(client), &endpoints[0], Purpose::Sql).await;
+        let error = login.map(drop).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
     }
 }

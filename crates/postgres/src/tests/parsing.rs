@@ -1,13 +1,15 @@
 //! Tests that input from servers, clients and administrators is parsed correctly and never causes a
 //! panic.
 
+use outrigger_input::{Table, key_table};
+
 use super::inputs::run_inputs;
 use crate::config::Config;
-use crate::log::{CommitGuarantee, History, State, WhenFull};
+use crate::log::{Command, CommitGuarantee, History, Mode, Order, State, WhenFull};
 use crate::protocol::Endpoint;
 use crate::store::write_file;
 use crate::testing::{
-    SEGMENT, block_on, fuzz_client, fuzz_records, fuzz_server, fuzz_state, receive,
+    Postgres, SEGMENT, block_on, fuzz_client, fuzz_records, fuzz_server, fuzz_state, receive,
 };
 
 #[test]
@@ -124,4 +126,73 @@ fn an_archive_command_that_only_pretends_is_refused() {
     let parse = |command| Config::parse(&format!("{text}\narchive_command = '{command}'"));
     assert!(parse("true").is_err_and(|error| error.to_string().contains("remove the key")));
     assert!(parse("cp %p /archive").is_ok());
+}
+
+#[test]
+fn a_wrong_value_is_refused_with_its_key_and_line() {
+    let valid =
+        "address = 'a:1'\npeers = ['a:1']\nplaintext = true\ndata_dir = 'd'\npostgresql = ''\n";
+    assert_eq!(Config::parse(valid).unwrap().node.settings.retain_bytes, 0);
+
+    for wrong in [
+        "takeover = 3",
+        "takeover = '0s'",
+        "max_log_bytes = '8GB'",
+        "metrics = 'http://a:2'",
+        "admin_tls = '~/tls'",
+        "name = 'Group'",
+        "peers = ['a:1', 'b']",
+        "peers = ['a:1', 'b:65535']",
+        "postgresql = 'host=a,,b'",
+    ] {
+        let (key, _) = wrong.split_once(' ').unwrap();
+        let others: Vec<_> = valid.lines().filter(|line| !line.starts_with(key)).collect();
+        let error = Config::parse(&format!("\n{wrong}\n{}", others.join("\n"))).map(drop);
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains(&format!("line 2: {key}: ")), "{error}");
+    }
+}
+
+#[test]
+fn the_spaces_in_a_list_of_servers_are_no_part_of_their_names() {
+    let servers = Endpoint::parse_in("host='a, b'", [].into()).unwrap();
+    assert_eq!(servers[1].to_string(), "b:5432");
+}
+
+#[test]
+fn the_page_after_an_abandoned_record_is_recognized_by_the_flag_of_its_version() {
+    let mut source = Postgres::default().commit(1, 100).crash().commit(2, 100);
+    for page in source.bytes.chunks_mut(8192) {
+        page[..2].copy_from_slice(&0xD121_u16.to_le_bytes());
+        page[2] = page[2] & 3 | (page[2] & 8) >> 1;
+    }
+
+    let mut state = State::default();
+    state.apply(&Command::Order(Order::SetMode(Mode::Protect))).unwrap();
+    state.apply(&source.connect(&state)).unwrap();
+    let stored = source.append(&state, u64::MAX);
+    let Command::Append { session, position, bytes } = stored.clone() else { unreachable!() };
+
+    // A stored command keeps the outcome that it had when it was written.
+    assert!(state.clone().apply(&stored).is_err());
+    let receipt = state.apply(&Command::AppendByMagic { session, position, bytes }).unwrap();
+    assert_eq!(receipt.acknowledged, source.end());
+}
+
+/// With `UPDATE_DOCS=1`, the table is written instead of compared.
+#[test]
+fn the_reference_of_the_keys_is_derived_from_their_definitions() {
+    let mut keys = Config::keys();
+    keys.truncate(keys.len() - outrigger::NodeConfig::keys().len());
+
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/settings.md");
+    let page = std::fs::read_to_string(path).unwrap();
+    let (before, rest) = page.split_at(page.find("\n## Tuning\n").unwrap());
+    let (before, _) = before.rsplit_once("---|\n").unwrap();
+    let derived = format!("{before}---|\n{}{rest}", key_table(keys));
+
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        return std::fs::write(path, derived).unwrap();
+    }
+    assert_eq!(page, derived, "run this test with UPDATE_DOCS=1");
 }

@@ -22,7 +22,7 @@ const WAITING_SHELL: &str = r#"echo $$ && read -r line && exec "$@" </dev/null"#
 
 /// Replaces the agent that has the process id `running` with one that reads the file at `path`.
 pub(super) fn replace(running: u32, path: &Path, config: &AgentConfig) -> Result<Verdict, Error> {
-    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+    if outrigger_input::variable("NOTIFY_SOCKET").is_none() {
         let cause = "works only as `ExecReload` of a unit with `NotifyAccess=exec`".to_owned();
         return Err(Error::Option { option: "--replace", cause });
     }

@@ -4,12 +4,14 @@
 use std::path::PathBuf;
 
 use clap::{Args, value_parser};
-use outrigger_cluster::internals::{ClusterConfig, read_config};
+use outrigger_cluster::internals::ClusterConfig;
+use outrigger_input::parse_path;
+use outrigger_input::read_config;
 use outrigger_node::Subject;
 use outrigger_node::internals::CertificateAuthority;
 use serde_json::json;
 
-use super::admin_client::{DryRun, NO_CLUSTER};
+use super::confirm::{DryRun, NO_CLUSTER};
 use crate::output::print_answer;
 use crate::{Error, Verdict};
 
@@ -17,6 +19,7 @@ use crate::{Error, Verdict};
 pub(super) struct Cert {
     /// Directory of the certificate authority, created if it is missing; keep it off the cluster's
     /// hosts
+    #[arg(value_parser = parse_path)]
     dir: PathBuf,
     /// Create a certificate for every host in this cluster file
     #[arg(long, value_name = "FILE")]

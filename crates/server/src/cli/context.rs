@@ -19,12 +19,19 @@ use clap::{Args, Subcommand};
 use outrigger_cluster::Locator;
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::CATALOG;
-use outrigger_cluster::internals::{ClusterConfig, Host, read_config};
+use outrigger_cluster::internals::{ClusterConfig, Host};
+use outrigger_input::Address;
+use outrigger_input::parse_path;
+use outrigger_input::unless_empty;
+use outrigger_input::{
+    AddressList, ConfigFile, FileError, ValueError, read_config, read_text, variable,
+};
 use outrigger_node::internals::build_runtime;
 use outrigger_wal::internals::disk::{replace, write_private};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::admin_client::{AdminClient, DryRun};
+use super::admin_client::AdminClient;
+use super::confirm::DryRun;
 use super::hosts::hosts_from_file;
 use super::page::{Label, Page, Row, UNTITLED};
 use crate::output::print_error;
@@ -45,13 +52,14 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "FILE|CONTEXT", global = true)]
     cluster: Option<PathBuf>,
     /// Directory with your certificate [default: that of the context, or no encryption]
-    #[arg(long, value_name = "DIR", env = "OUTRIGGER_TLS", hide_env_values = true, global = true)]
+    #[arg(long, value_name = "DIR", global = true, value_parser = parse_path)]
+    #[arg(env = unless_empty("OUTRIGGER_TLS"), hide_env_values = true)]
     pub(super) tls: Option<PathBuf>,
     /// Addresses of the coordinator and the standby; `OUTRIGGER_COORDINATOR` also sets them
-    #[arg(long, value_name = "HOST:PORT,...", global = true)]
+    #[arg(long, value_name = "HOST:PORT,...", global = true, value_parser = parse_addresses)]
     coordinator: Option<String>,
     /// Use these agents when no coordinator answers
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', global = true)]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', global = true, value_parser = Address::parse_remote)]
     agent: Vec<String>,
 }
 
@@ -61,6 +69,7 @@ pub(super) struct Context {
     /// The name of the cluster; empty if only addresses were given.
     pub(super) name: String,
     /// The addresses of the coordinator and its standby, separated by commas.
+    #[serde(deserialize_with = "read_addresses")]
     pub(super) coordinator: String,
     pub(super) tls: Option<PathBuf>,
     /// The addresses of each host's agent.
@@ -86,7 +95,10 @@ impl ClusterOptions {
 
     /// Finds the cluster that the options, the environment or the current context name.
     pub(super) fn resolve(self) -> Result<Context, Error> {
-        let mut inherited = variable("OUTRIGGER_COORDINATOR");
+        let mut inherited = variable("OUTRIGGER_COORDINATOR")
+            .map(|list| parse_addresses(&list.to_string_lossy()))
+            .transpose()
+            .map_err(|cause| Error::option("OUTRIGGER_COORDINATOR", cause))?;
         let mut context = match self.cluster.or(variable("OUTRIGGER_CLUSTER").map(PathBuf::from)) {
             Some(named) => {
                 let context = Context::named(&named)?;
@@ -227,13 +239,14 @@ impl Context {
     }
 
     fn load(name: &str) -> Result<Self, Error> {
-        let path = path_of(name);
-        let text = fs::read_to_string(&path).map_err(|cause| {
-            let cause = format!("is neither a cluster file nor a saved context: {cause}");
-            Error::path(name, cause, "see `outrigger context list`")
-        })?;
-        let context = toml::from_str(&text).map_err(|error| {
-            Error::path(path, error.message(), "correct or remove this context")
+        let context = read_config(&path_of(name)).map_err(|error| match error {
+            FileError::Unreadable { cause, .. } => {
+                let cause = format!("is neither a cluster file nor a saved context: {cause}");
+                Error::path(name, cause, "see `outrigger context list`")
+            }
+            FileError::Invalid { path, cause, .. } => {
+                Error::path(path, cause, "correct or remove this context")
+            }
         })?;
         Ok(Self { saved_as: Some(name.to_owned()), ..context })
     }
@@ -268,24 +281,32 @@ impl Context {
 
         self.save(name)?;
         write(&directory().join(CURRENT), name)?;
-        Ok(match env::var("OUTRIGGER_CLUSTER").or(env::var("OUTRIGGER_COORDINATOR")) {
-            Ok(value) => format!("{done}; while the environment names {value}, commands use that"),
-            Err(_) => done,
+        Ok(match variable("OUTRIGGER_CLUSTER").or(variable("OUTRIGGER_COORDINATOR")) {
+            Some(value) => {
+                format!(
+                    "{done}; while the environment names {}, commands use that",
+                    value.display()
+                )
+            }
+            None => done,
         })
     }
 }
 
-/// Reads an environment variable. An empty one counts as not set.
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
+impl ConfigFile for Context {}
+
+/// Parses the addresses of a coordinator and its standby, and joins them with bare commas.
+pub(super) fn parse_addresses(text: &str) -> Result<String, ValueError> {
+    Ok(AddressList::parse_remote(text)?.join(","))
+}
+
+fn read_addresses<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    parse_addresses(&String::deserialize(input)?).map_err(serde::de::Error::custom)
 }
 
 fn directory() -> PathBuf {
-    let config_home = match env::var_os("XDG_CONFIG_HOME") {
-        Some(dir) if !dir.is_empty() => PathBuf::from(dir),
-        _ => env::home_dir().unwrap_or("/".into()).join(".config"),
-    };
-    config_home.join("outrigger")
+    let home = || env::home_dir().unwrap_or("/".into()).join(".config");
+    variable("XDG_CONFIG_HOME").map_or_else(home, PathBuf::from).join("outrigger")
 }
 
 fn path_of(name: &str) -> PathBuf {
@@ -293,7 +314,7 @@ fn path_of(name: &str) -> PathBuf {
 }
 
 fn current() -> Option<String> {
-    fs::read_to_string(directory().join(CURRENT)).ok().map(|name| name.trim().to_owned())
+    read_text(&directory().join(CURRENT)).ok().map(|name| name.trim().to_owned())
 }
 
 /// Replaces a file atomically, because other commands may be reading it.
@@ -344,7 +365,10 @@ struct Named {
 impl Contexts {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         match &self.verb {
-            Verb::List => list().print(self.client.json)?,
+            Verb::List => {
+                crate::output::is_the_result();
+                list().print(self.client.json)?;
+            }
             Verb::Save(Named { name }) => {
                 let state = build_runtime()?.block_on(self.client.state())?;
                 self.make_current(name, self.client.address.with_state(&state))?;

@@ -11,7 +11,8 @@ use outrigger_cluster::internals::admin::{ClusterSpec, ClusterState, Outcome, Ta
 use outrigger_cluster::internals::placement::{HostSpec, Layout, Mirroring, Role, expand};
 use outrigger_cluster::internals::{Dbid, DesiredState, Instance};
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };

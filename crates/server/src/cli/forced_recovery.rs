@@ -30,7 +30,8 @@ use outrigger_wal::{ClusterId, DurableMark, Lsn, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::admin_client::{AdminClient, answer_error};
+use super::confirm::Confirm;
 use super::forced_recovery_plan::{add_refill, add_risks, plan_page};
 use super::hosts::agent_of;
 use super::page::Page;

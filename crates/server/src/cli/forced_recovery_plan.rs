@@ -7,6 +7,7 @@ use outrigger_archive::{Location, Time};
 use outrigger_cluster::internals::{
     ArchiveLead, ContentRisk, ForcedRecoveryPlan, Instance, Survivor,
 };
+use outrigger_input::shell_word;
 use outrigger_wal::ShardId;
 
 use super::page::{Cell, Label, Page, Row};
@@ -171,13 +172,9 @@ fn export_command(source: &str, point: Option<Time>) -> String {
 
 /// Returns the options that open an archive, quoted for a shell.
 fn source_options(Location { url, key_file }: &Location) -> String {
-    let from = format!("--from {}", shell_quoted(url));
+    let from = format!("--from {}", shell_word(url));
     match key_file {
-        Some(file) => format!("{from} --key-file {}", shell_quoted(&file.to_string_lossy())),
+        Some(file) => format!("{from} --key-file {}", shell_word(file)),
         None => from,
     }
-}
-
-fn shell_quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

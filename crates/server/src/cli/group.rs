@@ -7,19 +7,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use outrigger_input::Address;
+use outrigger_input::unless_empty;
 use outrigger_node::internals::{GroupState, TlsArguments, build_runtime};
 use outrigger_node::{Certificates, MemberKind, NewGeneration, ProcessKind};
 
-use super::admin_client::{DryRun, NO_CLUSTER, Timeouts};
+use super::confirm::{DryRun, NO_CLUSTER};
 use super::group_status::print_state;
 use super::page::Page;
+use super::timeouts::Timeouts;
 use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
 pub(super) struct Group {
     /// Addresses of one or more nodes; the others are found through them
-    #[arg(long, value_name = "HOST:PORT,...", env = "OUTRIGGER_PEERS", value_delimiter = ',')]
-    #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
+    #[arg(long, value_name = "HOST:PORT,...", env = unless_empty("OUTRIGGER_PEERS"), value_delimiter = ',')]
+    #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003", value_parser = Address::parse_remote)]
     peers: Vec<String>,
     #[arg(from_global)]
     tls: Option<PathBuf>,
@@ -45,12 +48,13 @@ enum Verb {
     /// Make a mirror the primary, after the open writes have committed
     Switchover {
         /// The mirror that takes over [default: one that is in sync]
-        #[arg(long, value_name = "HOST:PORT")]
+        #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse_remote)]
         to: Option<String>,
     },
     /// Add a node that was started with an empty directory, and with this group among its peers
     AddNode {
         /// Address of the node
+        #[arg(value_parser = Address::parse_remote)]
         address: String,
         /// The node only votes, and holds no data
         #[arg(long)]
@@ -62,7 +66,7 @@ enum Verb {
     /// Go on without a majority that is lost for good: the most up-to-date survivor takes over
     ForcePrimary {
         /// The nodes that are off, and stay off
-        #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+        #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = Address::parse_remote)]
         lost: Vec<String>,
         /// Confirm that the lost nodes are off, and give up the writes that only they have
         /// acknowledged
@@ -72,6 +76,7 @@ enum Verb {
     /// Remove a node, whether it runs or not; a primary switches over first
     RemoveNode {
         /// Address of the node
+        #[arg(value_parser = Address::parse_remote)]
         address: String,
     },
 }

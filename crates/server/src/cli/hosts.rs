@@ -10,8 +10,9 @@ use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::HostSpec;
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ClusterConfig, Dbid, Host, Instance, MachineRequest,
-    NewDataDir, PROBE_TIMEOUT, ask_agent, ask_machine, read_config,
+    NewDataDir, PROBE_TIMEOUT, ask_agent, ask_machine,
 };
+use outrigger_input::read_config;
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::Denial;
 use outrigger_wal::ClusterId;

@@ -15,8 +15,10 @@ use outrigger_cluster::internals::placement::{Layout, failure_impact};
 use outrigger_cluster::internals::{ClusterConfig, RestoreRequest};
 use outrigger_node::internals::build_runtime;
 
-use super::admin_client::{Caller, Timeouts};
+use super::admin_client::Caller;
+use super::backup::UrlOption;
 use super::context::Context;
+use super::timeouts::Timeouts;
 use super::{init_plan, network_check};
 use crate::launcher::{ClusterRestore, EarlierRestore, archive, create_cluster, plan_cluster};
 use crate::output::{confirm, print_error, print_json, print_line};
@@ -45,7 +47,7 @@ pub(super) struct Init {
 #[derive(Debug, Args)]
 pub(super) struct Restore {
     /// The archive of the old cluster; every new host must reach it
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = UrlOption)]
     from: String,
     /// A restore point, a time with its zone (2026-03-01T09:30:00Z), or `latest`
     #[arg(long, value_name = "NAME|TIME|latest")]
@@ -95,6 +97,9 @@ impl Init {
             None => None,
         };
 
+        if self.dry_run {
+            crate::output::is_the_result();
+        }
         creation.show_plan(restore.as_ref())?;
         if self.dry_run {
             return Ok(Verdict::Good);

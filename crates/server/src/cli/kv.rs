@@ -9,6 +9,7 @@ use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use outrigger_cluster::internals::Signals;
+use outrigger_input::Address;
 use outrigger_kv::internals::{Answer, MAX_ROWS, Request, row_to_json};
 use outrigger_kv::{Change, Client, ClientError, ClientOptions, Page, ReadConsistency, Route};
 use outrigger_node::internals::build_runtime;
@@ -17,10 +18,11 @@ use outrigger_replica::SyncLevel;
 use outrigger_wal::ShardId;
 use serde_json::json;
 
-use super::admin_client::{AdminClient, DryRun};
+use super::admin_client::AdminClient;
+use super::confirm::DryRun;
 use crate::load::rows::OnMalformed;
 use crate::load::{self, LoadOptions};
-use crate::output::{Lines, log_to_stderr, print_answer, print_bytes, print_json};
+use crate::output::{self, Lines, log_to_stderr, print_answer, print_bytes, print_json};
 use crate::{Error, Verdict, gateway};
 
 #[derive(Debug, Args)]
@@ -42,7 +44,8 @@ pub(super) struct Kv {
         value_name = "HOST:PORT",
         global = true,
         requires = "direct",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = Address::parse_remote
     )]
     at: Vec<String>,
     #[command(flatten)]
@@ -82,7 +85,9 @@ enum Verb {
         #[arg(long, value_name = "LEVEL", value_enum, default_value_t)]
         sync: SyncArg,
     },
-    /// Print rows in the order of their keys: key, tab, value
+    /// Print rows in the order of their keys, as `kv load` reads them
+    ///
+    /// A line has the key, a tab and the value. A row that cannot be written so is a line of JSON.
     Scan {
         /// First key to print
         #[arg(long, default_value = "")]
@@ -93,16 +98,16 @@ enum Verb {
     },
     /// Print the number of rows
     Count,
-    /// Store the rows of `backup export`, or each row of a CSV file as JSON under its key
+    /// Store the rows of `kv scan` or `backup export`, or each row of a CSV file as JSON under its key
     ///
     /// Rows with the same key are stored in the order of the file. Exit code 1 if a row could not
     /// be stored, was left out or is in doubt. If a line is malformed, nothing is stored.
     Load {
         /// An export, or a CSV file whose first line names the columns
         file: PathBuf,
-        /// Column that holds the key in a CSV file
-        #[arg(long, value_name = "COLUMN", default_value = load::rows::EXPORT_KEY)]
-        key: String,
+        /// Column that holds the key in a CSV file [default: `key`, unless the file is an export]
+        #[arg(long, value_name = "COLUMN")]
+        key: Option<String>,
         /// How many rows may wait for their commits at once; those of one content (shard) are
         /// committed together
         #[arg(long, value_name = "N", default_value_t = 16384)]
@@ -171,9 +176,9 @@ impl Verb {
         match self {
             Self::Put { key, .. } => Some(format!("write the row {key:?}")),
             Self::Delete { key, .. } => Some(format!("delete the row {key:?}")),
-            Self::Load { file, .. } => Some(format!("store the rows of {}", file.display())),
             Self::Serve { listen, .. } => Some(format!("accept reads and writes at {listen}")),
-            Self::Get { .. } | Self::Scan { .. } | Self::Count => None,
+            // A load has its plan only once its file is checked.
+            Self::Load { .. } | Self::Get { .. } | Self::Scan { .. } | Self::Count => None,
         }
     }
 
@@ -194,6 +199,9 @@ impl Kv {
         let client = Client::new(options)?;
 
         let runtime = build_runtime()?;
+        if matches!(self.verb, Verb::Get { .. } | Verb::Scan { .. } | Verb::Count) {
+            output::is_the_result();
+        }
         runtime.block_on(self.dry_run.stop(&self.admin, self.verb.change()))?;
 
         match self.verb {
@@ -216,7 +224,11 @@ impl Kv {
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
                 let on_malformed =
                     if skip_malformed { OnMalformed::Skip } else { OnMalformed::Refuse };
-                let (input, rows) = load::rows::Input::open_with_rows(&file, &key, on_malformed)?;
+                let (input, rows) =
+                    load::rows::Input::open_with_rows(&file, key.as_deref(), on_malformed)?;
+                let plan = format!("store the rows of {}", file.display());
+                runtime.block_on(self.dry_run.stop(&self.admin, [plan]))?;
+
                 let in_flight = usize::try_from(in_flight).unwrap_or(1);
                 let options = LoadOptions { in_flight, rate, ack_log, json };
                 runtime.block_on(load::load_file(&client, input, rows, &options))
@@ -334,7 +346,7 @@ async fn scan(
     json: bool,
 ) -> Result<Verdict, Error> {
     let mut lines = Lines::new();
-    while left > 0 {
+    while left > 0 && !output::has_failed() {
         let limit = u32::try_from(left.min(MAX_ROWS as u64)).unwrap_or(1);
         let Page { rows, next } = client.scan(from, limit).await.map_err(client_error)?;
         let Some(next) = next else { break };
@@ -342,13 +354,7 @@ async fn scan(
         from = next;
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
-            if json {
-                lines.json(&row_to_json(key, value))?;
-                continue;
-            }
-            let key = String::from_utf8_lossy(key);
-            let value = String::from_utf8_lossy(value);
-            lines.text(format_args!("{key}\t{value}"))?;
+            lines.row(key, value, json)?;
         }
     }
 

@@ -17,6 +17,7 @@ use outrigger_cluster::internals::placement::{
     Ports, Role,
 };
 use outrigger_cluster::internals::{Dbid, DesiredState, Host, Instance, Rebuild};
+use outrigger_input::split_address;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::page::{Label, Page, Row, UNTITLED};
@@ -85,11 +86,11 @@ fn hosts(state: &ClusterState, primaries: &PrimariesByHost<'_>) -> Vec<HostSpec>
 
 /// Returns a host of the catalog for the planner.
 fn host_spec(row: &Host, carries_segments: bool) -> HostSpec {
-    let agent = row.agent_addresses.first().and_then(|agent| agent.rsplit_once(':'));
+    let agent = row.agent_addresses.first().and_then(|agent| split_address(agent));
     HostSpec {
         name: row.name.clone(),
         addresses: row.addresses.clone(),
-        agent_port: agent.and_then(|(_, port)| port.parse().ok()),
+        agent_port: agent.map(|(_, port)| port),
         rack: row.rack.clone(),
         storage: row.storage.clone(),
         carries_segments,

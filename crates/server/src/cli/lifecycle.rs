@@ -16,7 +16,8 @@ use outrigger_node::ErrorKind;
 use outrigger_wal::InstanceId;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::hosts::{ask_host, check_same_cluster, instruct_host};
 use super::operations::{Follow, submit};
 use super::page::Page;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Command, CommandFactory};
 use clap_complete::Shell;
+use outrigger_input::parse_path;
 
 use super::Arguments;
 use crate::output::print_bytes;
@@ -60,6 +61,7 @@ impl Completions {
 #[derive(Debug, Args)]
 pub(super) struct ManPages {
     /// Directory for the pages
+    #[arg(value_parser = parse_path)]
     dir: PathBuf,
 }
 

@@ -3,7 +3,7 @@
 //! Each command is a struct with its options and a `run` method. Its doc comments are its help
 //! text, and `docs/operating/commands.md` is generated from them. Most commands that change a
 //! cluster take the same steps: they read its state ([`admin_client`]), show a plan ([`page`]), ask
-//! for confirmation, submit a task to the coordinator, and follow it ([`operations`]).
+//! for [confirmation](confirm), submit a task to the coordinator, and follow it ([`operations`]).
 //!
 //! Ctrl-C ends a command that only reads at once (130 in a shell). Commands that own processes or
 //! files shut down cleanly, and those that write say what is left unfinished.
@@ -15,6 +15,7 @@ mod backup;
 mod catalog;
 mod cert;
 mod compare;
+mod confirm;
 mod context;
 mod data_owner;
 mod expand;
@@ -38,7 +39,6 @@ mod page;
 mod process;
 mod promote;
 mod readdress;
-mod rebuild;
 mod recover;
 mod remove_host;
 mod settings;
@@ -47,20 +47,21 @@ mod state;
 mod store;
 mod switchover;
 mod time;
+mod timeouts;
 mod version;
 mod votes;
 mod wal;
 mod wipe;
 
 use clap::{Parser, Subcommand};
-use outrigger_cluster::internals::{AgentConfig, ClusterConfig, ConfigFile, key_help};
+use outrigger_cluster::internals::{AgentConfig, ClusterConfig, ProcessArgs, StartArgs};
+use outrigger_input::{Table, key_help};
 
-use self::admin_client::Timeouts;
 use crate::{Error, Verdict};
 
-pub use self::admin_client::parse_seconds;
 pub use self::context::ClusterOptions;
 pub(crate) use self::manual::command;
+pub use self::timeouts::parse_seconds;
 
 /// A key-value server on a replicated write-ahead log, with automatic failover
 #[derive(Debug, Parser)]
@@ -113,7 +114,7 @@ enum Verb {
     /// Save, choose and list the clusters that you work with
     Context(context::Contexts),
     /// Create a cluster from its file, and make it the current context
-    #[command(after_long_help = key_help(&ClusterConfig::keys()))]
+    #[command(after_long_help = key_help(ClusterConfig::keys()))]
     Init(init::Init),
     /// Create certificates for hosts, administrators and clients
     Cert(cert::Cert),
@@ -154,17 +155,17 @@ enum Verb {
     /// Write a manual page for each command
     ManPages(manual::ManPages),
     /// Run the agent of a host, which starts and watches the host's instances
-    #[command(after_long_help = key_help(&AgentConfig::keys()))]
+    #[command(after_long_help = key_help(AgentConfig::keys()))]
     Agent(process::Agent),
     /// Run a coordinator
-    Coordinator(process::Process),
+    Coordinator(StartArgs),
     /// Run an instance: the primary or a mirror of one content
-    Instance(process::Process),
+    Instance(StartArgs),
     /// Rebuild a stopped instance from its primary; agents run this for `recover`
-    Rebuild(rebuild::Rebuild),
+    Rebuild(process::Rebuild),
     /// Restore one data directory for an agent
     #[command(hide = true, name = outrigger_cluster::internals::RESTORE_COMMAND)]
-    RestoreContent(process::Process),
+    RestoreContent(ProcessArgs),
     // The names that WarehousePG's administrators know.
     #[command(hide = true)]
     AddMirrors(mirrors::AddMirrors),
@@ -212,14 +213,18 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     }
 
+    if matches!(arguments.verb, Verb::Catalog(_) | Verb::Top(_) | Verb::Completions(_)) {
+        crate::output::is_the_result();
+    }
+
     match arguments.verb {
         Verb::Agent(agent) => agent.run(),
         Verb::Init(init) => init.run(None),
         Verb::Restore(restore) => restore.run(),
-        Verb::RestoreContent(process) => process.restore(),
+        Verb::RestoreContent(task) => process::restore(task),
         Verb::Backup(backup) => backup.run(),
-        Verb::Coordinator(process) => process.coordinator(),
-        Verb::Instance(process) => process.instance(),
+        Verb::Coordinator(start) => process::coordinator(&start),
+        Verb::Instance(start) => process::instance(start),
         Verb::Rebuild(rebuild) => rebuild.run(),
         Verb::Promote(promote) => block_on(promote.run()),
         Verb::Compare(compare) => block_on(compare.run()),

@@ -9,8 +9,8 @@ use std::time::Duration;
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, Host, NetworkView, ResolvedAddress, ask_agent,
 };
+use outrigger_input::split_address;
 use outrigger_net::internals::rpc::RpcClient;
-use outrigger_net::internals::split_address;
 use outrigger_wal::ClusterId;
 
 use crate::Error;

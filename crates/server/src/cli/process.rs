@@ -1,37 +1,33 @@
-//! `outrigger agent`, `outrigger coordinator` and `outrigger instance`: the daemons of a cluster.
+//! `outrigger agent`, `coordinator`, `instance` and `rebuild`: the processes of a cluster.
 //!
 //! Each command reads its file, drops root's privileges, starts its log and its HTTP pages, and
-//! then hands over to `outrigger-cluster` until a signal ends the process.
+//! then hands over to `outrigger-cluster` until it has finished or a signal stops it.
 
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::internals::{
-    AgentConfig, INIT_VARIABLE, InstanceConfig, StartMode, Stop, read_config, run_agent,
-    run_coordinator, run_instance,
+    AgentConfig, Application, InstanceConfig, InstanceProgram, ProcessArgs, ProgressStyle,
+    RebuildArgs, SegmentCommand, StartArgs, Stop, is_child_of_agent, run_agent, run_coordinator,
+    run_restore, run_segment,
 };
+use outrigger_input::read_config;
+use outrigger_kv::internals as kv;
+use outrigger_node::internals::OpenStore;
+use outrigger_replica::StoreError;
+use outrigger_replica::internals::layout::LOG;
 
+use super::confirm::{Confirm, NO_CLUSTER};
+use super::data_owner::read_as_owner;
 use super::monitoring::pages::{self, PageOptions};
+use super::page::Page;
+use super::timeouts::Timeouts;
 use crate::output::{self, announce};
 use crate::{Error, Verdict, systemd};
 
 const SHUT_DOWN: &str = "the process was shut down cleanly";
-
-#[derive(Debug, Args)]
-pub(super) struct Process {
-    /// The file that the agent has written for this process
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
-    /// Create the data directory first; it must be empty or missing
-    #[arg(long, env = INIT_VARIABLE, hide_env = true)]
-    init: bool,
-    /// Kill this process when its parent, which has this process id, ends
-    #[arg(long, value_name = "PID", hide = true)]
-    die_with: Option<u32>,
-    /// Number that identifies this process in its heartbeats
-    #[arg(long, value_name = "NUMBER", hide = true)]
-    incarnation: Option<u64>,
-}
 
 #[derive(Debug, Args)]
 pub(super) struct Agent {
@@ -46,10 +42,14 @@ pub(super) struct Agent {
     replace: Option<u32>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Daemon {
-    Coordinator,
-    Instance,
+#[derive(Debug, Args)]
+pub(super) struct Rebuild {
+    #[command(flatten)]
+    arguments: RebuildArgs,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    timeouts: Timeouts,
 }
 
 impl Agent {
@@ -74,77 +74,118 @@ impl Agent {
     }
 }
 
-impl Process {
-    pub(super) fn coordinator(self) -> Result<Verdict, Error> {
-        let config = self.begin(Daemon::Coordinator)?;
-        let router = outrigger_kv::internals::start_router;
-        let stop = run_coordinator(&config, self.start_mode(), router, announce)?;
-        verdict(stop, SHUT_DOWN)
+pub(super) fn coordinator(start: &StartArgs) -> Result<Verdict, Error> {
+    let config = read_as_owner(&start.process.config)?;
+    start.process.tie_to_parent()?;
+    output::log_to_stderr(&config.agent.log)?;
+    pages::serve(&PageOptions { has_status_page: true, ..instance_pages(&config) });
+
+    verdict(run_coordinator(&config, start.mode(), kv::start_router, announce)?, SHUT_DOWN)
+}
+
+pub(super) fn instance(start: StartArgs) -> Result<Verdict, Error> {
+    verdict(run_segment(&SegmentCommand::Instance(start), &KeyValue::default())?, SHUT_DOWN)
+}
+
+pub(super) fn restore(task: ProcessArgs) -> Result<Verdict, Error> {
+    verdict(run_segment(&SegmentCommand::Restore(task), &KeyValue::default())?, SHUT_DOWN)
+}
+
+impl Rebuild {
+    pub(super) fn run(self) -> Result<Verdict, Error> {
+        let program = KeyValue { confirm: self.confirm, timeouts: self.timeouts };
+        let stop = run_segment(&SegmentCommand::Rebuild(self.arguments), &program)?;
+        verdict(stop, "the fetched data is kept; run the same command again to resume")
     }
+}
 
-    pub(super) fn instance(self) -> Result<Verdict, Error> {
-        let config = self.begin(Daemon::Instance)?;
-        check_is_key_value(&config)?;
+/// The key-value server, with the options that only a rebuild by hand has.
+#[derive(Default)]
+struct KeyValue {
+    confirm: Confirm,
+    timeouts: Timeouts,
+}
 
-        let mode = self.start_mode();
-        let open = &outrigger_kv::internals::open_application;
-        let stop = run_instance(&config, &self.config, mode, self.incarnation, open, announce)?;
-        verdict(stop, SHUT_DOWN)
-    }
+impl InstanceProgram for KeyValue {
+    type Error = Error;
 
-    /// Reads the file of the process, and starts its log and its pages.
-    fn begin(&self, daemon: Daemon) -> Result<InstanceConfig, Error> {
-        let config = super::data_owner::read_as_owner(&self.config)?;
-        self.prepare(&config.agent.log)?;
-        pages::serve(&PageOptions {
-            listen: &config.listen,
-            advertise: &config.advertise,
-            has_status_page: daemon == Daemon::Coordinator,
-            ..page_options(&config.agent)
-        });
+    fn read_config(&self, file: &Path) -> Result<InstanceConfig, Error> {
+        let config = read_as_owner(file)?;
+        if config.has_embedders_program {
+            return Err(Error::path(
+                &config.data_dir,
+                "belongs to an embedder's program",
+                "`outrigger recover` has the agent start or rebuild it with that program",
+            ));
+        }
         Ok(config)
     }
 
-    pub(super) fn restore(self) -> Result<Verdict, Error> {
-        self.prepare("warn")?;
-        outrigger_cluster::internals::run_restore(
-            &self.config,
-            &outrigger_kv::internals::open_store,
-            Some(outrigger_kv::internals::FOLLOW_MARKS),
-        )?;
-        Ok(Verdict::Good)
-    }
-
-    const fn start_mode(&self) -> StartMode {
-        if self.init { StartMode::Init } else { StartMode::Existing }
-    }
-
-    /// Ties this process to its parent, and starts its log with this filter.
-    fn prepare(&self, log: &str) -> Result<(), Error> {
-        if let Some(parent) = self.die_with {
-            outrigger_cluster::internals::die_with(parent)?;
+    fn prepare(&self, command: &SegmentCommand, config: &InstanceConfig) -> Result<(), Error> {
+        output::log_to_stderr(&config.agent.log)?;
+        if let SegmentCommand::Rebuild(rebuild) = command {
+            return self.confirm_rebuild(rebuild, &config.data_dir);
         }
-        output::log_to_stderr(log)
+        pages::serve(&instance_pages(config));
+        Ok(())
+    }
+
+    fn open(&self, dir: &Path, config: &InstanceConfig) -> Result<Application, StoreError> {
+        kv::open_application(dir, config)
+    }
+
+    fn store_opener(&self, config: &InstanceConfig) -> OpenStore {
+        kv::store_opener(config)
+    }
+
+    fn restore(&self, task: &Path) -> Result<(), Error> {
+        output::log_to_stderr("warn")?;
+        Ok(run_restore(task, &kv::open_store, Some(kv::FOLLOW_MARKS))?)
+    }
+
+    fn source_timeout(&self) -> Duration {
+        self.timeouts.response()
+    }
+
+    fn on_listening(address: SocketAddr) {
+        announce(address);
     }
 }
 
-/// Keeps the key-value store out of the data directory of another program.
-pub(super) fn check_is_key_value(config: &InstanceConfig) -> Result<(), Error> {
-    if config.has_embedders_program {
-        return Err(Error::path(
-            &config.data_dir,
-            "belongs to an embedder's program",
-            "`outrigger recover` has the agent start or rebuild it with that program",
-        ));
+impl KeyValue {
+    fn confirm_rebuild(&self, rebuild: &RebuildArgs, dir: &Path) -> Result<(), Error> {
+        // What an agent runs was confirmed with `outrigger recover`, or chosen by `auto_rejoin`.
+        if !rebuild.keep_old && !is_child_of_agent() && dir.join(LOG).exists() {
+            let mut plan = Page::default();
+            plan.line(format!(
+                "plan: replace the log and the store in {} by those of {}; commits that only this \
+                 replica has are lost, unless you add --keep-old",
+                dir.display(),
+                rebuild.from.join(", ")
+            ));
+
+            let is_quiet = rebuild.progress != ProgressStyle::Text;
+            self.confirm.plan_for(NO_CLUSTER, &plan, is_quiet, "Rebuild this replica?")?;
+        }
+
+        let json = false;
+        self.confirm.dry_run.stop_for(NO_CLUSTER, &format!("rebuild {}", dir.display()), json)
     }
-    Ok(())
 }
 
 /// Ctrl-C counts as an interruption, SIGTERM as success.
-pub(super) fn verdict(stop: Stop, left: &str) -> Result<Verdict, Error> {
+fn verdict(stop: Stop, left: &str) -> Result<Verdict, Error> {
     match stop {
         Stop::Terminated => Ok(Verdict::Good),
         Stop::Interrupted => Err(Error::Interrupted { left: left.to_owned() }),
+    }
+}
+
+fn instance_pages(config: &InstanceConfig) -> PageOptions<'_> {
+    PageOptions {
+        listen: &config.listen,
+        advertise: &config.advertise,
+        ..page_options(&config.agent)
     }
 }
 

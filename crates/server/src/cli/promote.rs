@@ -9,7 +9,8 @@ use outrigger_cluster::internals::admin::{Answer, InstanceState, LossPolicy, Req
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 use serde_json::json;
 
-use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::admin_client::{AdminClient, answer_error};
+use super::confirm::Confirm;
 use super::page::Page;
 use super::state::replicas::data_pairs;
 use crate::output::{print_json, print_line};

@@ -27,7 +27,8 @@ use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::hosts::unexpected_answer;
 use super::network_check;
 use super::page::Page;

@@ -3,7 +3,8 @@
 use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterState, Request};
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::page::Page;
 use super::votes::wait_for_voters;
 use crate::{Error, Verdict};

@@ -8,7 +8,8 @@ use outrigger_cluster::internals::admin::{ClusterState, Request};
 use outrigger_cluster::internals::{LAYOUT, settings_table};
 use outrigger_node::internals::settings::Setting;
 
-use super::admin_client::{AdminClient, DryRun};
+use super::admin_client::AdminClient;
+use super::confirm::DryRun;
 use super::page::{Cell, Label, Page, Row, UNTITLED};
 use crate::{Error, Verdict};
 
@@ -53,6 +54,10 @@ impl Settings {
         self.dry_run.stop(&self.client, plan).await?;
         for assignment in &self.set {
             self.client.execute(&assignment.request()).await?;
+        }
+
+        if self.set.is_empty() {
+            crate::output::is_the_result();
         }
 
         let state = self.client.state().await?;

@@ -8,8 +8,10 @@ use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterSpec, ClusterState, ReplicaPlan};
 use outrigger_cluster::internals::placement::{InstanceLocation, Role};
 use outrigger_cluster::internals::{DesiredState, Instance};
+use outrigger_input::parse_absolute;
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::hosts::check_data_dirs;
 use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
 use super::operations::Follow;
@@ -23,7 +25,7 @@ pub(super) struct InitStandby {
     #[arg(short = 's', long, value_name = "HOST")]
     host: String,
     /// Data directory of the standby [default: the coordinator's, with the host's name replaced]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = parse_absolute)]
     data_dir: Option<String>,
     #[command(flatten)]
     confirm: Confirm,

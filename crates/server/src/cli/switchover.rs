@@ -4,7 +4,8 @@ use clap::Args;
 use outrigger_cluster::internals::admin::Task;
 use outrigger_wal::ShardId;
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::operations::Follow;
 use super::page::Page;
 use crate::{Error, Verdict};

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::internals::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
+use outrigger_input::parse_name;
 use outrigger_replica::internals::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
-use super::admin_client::{AdminClient, DryRun};
+use super::admin_client::AdminClient;
+use super::confirm::DryRun;
 use super::page::{Label, Page, Row, UNTITLED};
 use crate::output::print_error;
 use crate::{Error, Verdict};
@@ -21,10 +23,10 @@ pub(super) const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
 #[derive(Debug, Args)]
 pub(super) struct Votes {
     /// Give each of these hosts a vote, which it keeps even while it is down
-    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', value_parser = parse_name::<String>)]
     give: Vec<String>,
     /// Take the votes away from these hosts, until --give returns them
-    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', value_parser = parse_name::<String>)]
     take: Vec<String>,
     #[command(flatten)]
     dry_run: DryRun,

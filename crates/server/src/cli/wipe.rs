@@ -9,7 +9,8 @@ use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, ArchiveSettings, Host, ProcessState,
 };
 
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::hosts::{ask_host, hosts_from_file, unexpected_answer};
 use super::page::Page;
 use crate::launcher::host_survey::{HostSurvey, SurveyedHost};

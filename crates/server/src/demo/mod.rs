@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 use outrigger_cluster::internals::Signals;
+use outrigger_input::parse_path;
 use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{Cluster, ClusterSpec, MemorySampler};
 
@@ -60,7 +61,7 @@ pub(crate) struct Demo {
     #[arg(long, value_name = "COLUMN", requires = "input")]
     key: Option<String>,
     /// Working directory, which must be empty or missing
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = parse_path)]
     dir: Option<PathBuf>,
     /// Keep the cluster running until Ctrl-C, then keep the directory with its logs, stores and
     /// acknowledgements
@@ -101,7 +102,7 @@ impl Demo {
     pub(crate) fn run(self) -> Result<Verdict, Error> {
         // The rows are checked before anything is started.
         let input = match self.input.as_ref().zip(self.key.as_ref()) {
-            Some((path, key)) => Input::open(path, key, OnMalformed::Refuse)?,
+            Some((path, key)) => Input::open(path, Some(key), OnMalformed::Refuse)?,
             None => airports()?,
         };
         let rows = input.rows()?.map(|row| row.map(|row| (row.key, row.value)));

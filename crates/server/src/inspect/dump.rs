@@ -76,6 +76,7 @@ pub(crate) fn dump(dir: &Path, options: DumpOptions) -> Result<Verdict, Error> {
     };
 
     let mut blocks = scan_blocks(&mut disk, from).map_err(|error| Error::log(&directory, error))?;
+    crate::output::is_the_result();
     let mut lines = Lines::new();
     for _ in 0..options.limit.unwrap_or(u64::MAX) {
         let Some(block) = blocks.next() else { break };

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use outrigger_replica::internals::DataPart;
 use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
 
-use crate::{Error, Verdict};
+use crate::Error;
 
 pub(crate) use dump::{DumpOptions, dump};
 pub(crate) use salvage::salvage;
@@ -44,15 +44,6 @@ fn part_dir<'a>(dir: &'a Path, part: fn(&'a Path) -> DataPart<'a>) -> PathBuf {
     match dir.parent().zip(dir.file_name()) {
         Some((data_dir, name)) if !path.exists() => part(data_dir).path_in(name),
         _ => path,
-    }
-}
-
-/// Returns the verdict of a check whose report has been `printed`. If nobody reads the report, the
-/// exit code must still tell the result.
-fn verdict_after(printed: Result<(), Error>, verdict: Verdict) -> Result<Verdict, Error> {
-    match printed {
-        Ok(()) | Err(Error::OutputClosed) => Ok(verdict),
-        Err(error) => Err(error),
     }
 }
 

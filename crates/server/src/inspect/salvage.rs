@@ -17,7 +17,7 @@ use outrigger_wal::{Block, Continuity, Gap, Lsn, Part, RecordFlag, Run, SalvageR
 use serde::Serialize;
 
 use super::dump::record_line;
-use super::{log_directory, open, verdict_after};
+use super::{log_directory, open};
 use crate::output::{Lines, print_json};
 use crate::{Error, Verdict};
 
@@ -92,8 +92,12 @@ pub(crate) fn salvage(dir: &Path, out: Option<&Path>, json: bool) -> Result<Verd
     }
 
     let verdict = Verdict::good_if(found.is_complete());
-    let printed = if json { print_json(&as_json(found)) } else { print_text(&directory, &found) };
-    verdict_after(printed, verdict)
+    if json {
+        print_json(&as_json(found))?;
+    } else {
+        print_text(&directory, &found)?;
+    }
+    Ok(verdict)
 }
 
 /// The file to which records are exported.

@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use outrigger_kv::internals::{LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
+use outrigger_kv::internals::{LsmOptions, LsmStore, Rows};
 use outrigger_replica::StateStore;
 use outrigger_replica::internals::{DataPart, Replay};
 use outrigger_wal::Lsn;
@@ -92,17 +92,13 @@ fn check_store(data_dir: &Path, store_dir: &Path) -> Result<bool, Error> {
 /// Prints all rows, and returns how many of them an expansion was moving. Errors name `original`,
 /// because the copy means nothing to the user.
 fn print_rows(store: &LsmStore, original: &Path, options: StoreDumpOptions) -> Result<u64, Error> {
+    crate::output::is_the_result();
     let mut lines = Lines::new();
     let mut moving_rows = 0;
     for row in store.rows() {
         let (key, value) = row.map_err(|error| Error::at(original, error))?;
         moving_rows += u64::from(store.bucket_ownership().may_read(&key).is_none());
-
-        if options.json {
-            lines.json(&row_to_json(&key, &value))?;
-        } else {
-            lines.text(format_args!("{}", to_export_line(&key, &value)))?;
-        }
+        lines.row(&key, &value, options.json)?;
     }
 
     lines.finish()?;

@@ -8,7 +8,7 @@ use outrigger_wal::internals::VerifyOptions;
 use outrigger_wal::{Finding, TornTail, VerifyReport};
 use serde::Serialize;
 
-use super::{log_directory, open, verdict_after};
+use super::{log_directory, open};
 use crate::output::{Lines, print_json};
 use crate::{Error, Verdict};
 
@@ -65,8 +65,12 @@ pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
         .map_err(|error| Error::log(&directory, error))?;
 
     let verdict = Verdict::good_if(report.is_sound());
-    let printed = if json { print_json(&as_json(report)) } else { print_text(&directory, &report) };
-    verdict_after(printed, verdict)
+    if json {
+        print_json(&as_json(report))?;
+    } else {
+        print_text(&directory, &report)?;
+    }
+    Ok(verdict)
 }
 
 fn print_text(directory: &Path, report: &VerifyReport) -> Result<(), Error> {

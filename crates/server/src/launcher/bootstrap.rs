@@ -23,8 +23,9 @@ use outrigger_cluster::internals::placement::{
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, ClusterConfig, ClusterRunState,
     DesiredState, FollowSettings, Host, Instance, InstanceSpec, NewDataDir, ProcessState,
-    StoredCatalogBackup, ask_agent, ask_coordinator, first_voters, read_config, read_voters,
+    StoredCatalogBackup, ask_agent, ask_coordinator, first_voters, read_voters,
 };
+use outrigger_input::read_config;
 use outrigger_net::internals::rpc::{Encoding, RpcClient};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterList};

@@ -12,6 +12,7 @@ use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, CatalogBackup, DataDirState, DesiredState, Host,
     InstanceInventory, ProcessState, ask_agent,
 };
+use outrigger_input::{join_address, split_address};
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::generation::GenerationState;
 use tokio::task::JoinSet;
@@ -83,10 +84,10 @@ impl HostSurvey {
     /// Asks the agents on the hosts of these coordinators, at their usual port.
     pub(crate) async fn beside(client: &RpcClient, coordinators: &str) -> Option<Self> {
         let places: Vec<_> =
-            coordinators.split(',').filter_map(|address| address.trim().rsplit_once(':')).collect();
+            coordinators.split(',').filter_map(|address| split_address(address.trim())).collect();
         let hosts = places.iter().map(|(host, _)| Host {
             name: (*host).to_owned(),
-            agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],
+            agent_addresses: vec![join_address(host, USUAL_AGENT_PORT)],
             ..Host::default()
         });
 
@@ -94,7 +95,7 @@ impl HostSurvey {
         // The agents of another cluster on the same hosts have their coordinator at another port.
         let is_ours = survey
             .coordinators()
-            .filter_map(|(_, instance)| instance.spec.addresses.first()?.rsplit_once(':'))
+            .filter_map(|(_, instance)| split_address(instance.spec.addresses.first()?))
             .any(|(_, port)| places.iter().any(|(_, wanted)| *wanted == port));
         is_ours.then_some(survey)
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::internals::{Condition, Objects, Version};
+use outrigger_archive::internals::{Condition, Listed, Objects, Version};
 use outrigger_archive::{ArchiveError, Time};
 use parking_lot::Mutex;
 
@@ -175,7 +175,7 @@ impl Objects for Client {
         Ok(self.bucket.lock().objects.get(name).cloned())
     }
 
-    fn list(&self, prefix: &str, found: &mut dyn FnMut(String, u64)) -> Result<(), ArchiveError> {
+    fn list(&self, prefix: &str, found: &mut dyn FnMut(Listed)) -> Result<(), ArchiveError> {
         self.send()?;
         let bucket = self.bucket.lock();
         if !bucket.objects.keys().eq(bucket.listed.keys()) {
@@ -183,7 +183,7 @@ impl Objects for Client {
         }
         for (name, bytes) in &bucket.listed {
             if name.starts_with(prefix) {
-                found(name.clone(), *bytes);
+                found(Listed { name: name.clone(), bytes: *bytes, written_at: 0 });
             }
         }
         Ok(())

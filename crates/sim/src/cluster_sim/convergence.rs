@@ -37,7 +37,7 @@ impl ClusterSim {
         if !state.run_state.is_running() {
             return Some(format!("the cluster is {:?}", state.run_state));
         }
-        if let Some(shard) = state.shards.iter().find(|shard| shard.note != "ok") {
+        if let Some(shard) = state.shards.iter().find(|shard| !shard.problems.is_empty()) {
             return Some(format!("shard {}: {}", shard.shard, shard.note));
         }
         if let Some(operation) = state.operations.first() {

@@ -15,7 +15,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use outrigger_cluster::internals::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
-use outrigger_cluster::internals::{ClusterConfig, Dbid, read_config};
+use outrigger_cluster::internals::{ClusterConfig, Dbid};
+use outrigger_input::read_config;
 use outrigger_kv::internals::Buckets;
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ShardId;

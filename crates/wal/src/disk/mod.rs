@@ -45,7 +45,7 @@ pub use plain::{
     InlineDisk, OpenDirectory, PlainDisk, PlainOptions, free_bytes, link, make_dir, move_to,
     remove_all, replace,
 };
-pub use private::{check_key, create_private, private_options, read_key, write_private};
+pub use private::{check_key, create_private, private_options, write_private};
 pub use probe::{PROBE_NAME, Probe};
 pub use retries::Retries;
 pub use shortage::Shortage;

@@ -5,7 +5,7 @@
 //! with [`make_dir`](super::plain::make_dir). The functions in this module do not fsync.
 
 use std::fs::{File, Metadata, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -27,19 +27,7 @@ pub fn write_private(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Res
     create_private(path)?.write_all(bytes.as_ref())
 }
 
-/// Reads a file that holds a secret key.
-///
-/// # Errors
-/// As [`check_key`], or the operating system's.
-pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
-    let mut bytes = Vec::new();
-    check_mode(&file.metadata()?)?;
-    file.read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-/// Checks a file with a secret key that is read elsewhere. A missing file passes.
+/// Checks a file with a secret key. A missing file passes.
 ///
 /// # Errors
 /// [`ErrorKind::PermissionDenied`] if other users have access to it. As in PostgreSQL, the group of

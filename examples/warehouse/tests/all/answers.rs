@@ -6,6 +6,7 @@ use std::process::Command;
 use outrigger_cluster::{Locator, ShardId};
 use outrigger_testkit::{Cluster, CommandResult, Process, TIMEOUT};
 use outrigger_warehouse::{Error, Loaded, Warehouse, WriteError};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -41,11 +42,11 @@ fn run(command: &mut Command) -> CommandResult {
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_id_completes_its_own_load_and_is_refused_for_other_rows() {
-    let tables = ["CREATE TABLE t (k INT, v INT) STRICT", "CREATE TABLE u (k, v)"];
+    let tables = ["CREATE TABLE t (k INT, v INT CHECK (v >= 0))", "CREATE TABLE u (k, v)"];
     let (_cluster, warehouse) = prepare(&tables).await;
     let is_id_in_use = |error: Error| error.downcast::<WriteError>().unwrap().is_id_in_use();
 
-    let bad = file("k,v", 3000, |k| format!("{k},{}", if k == 1500 { "NA" } else { "0" }));
+    let bad = file("k,v", 3000, |k| format!("{k},{}", if k == 1500 { "-1" } else { "0" }));
     let mut progress = Vec::new();
     let failed = warehouse.load("id", "t", "k", bad.as_bytes(), |rows| progress.push(rows.added));
     assert!(!is_id_in_use(failed.await.unwrap_err()));
@@ -53,11 +54,11 @@ async fn an_id_completes_its_own_load_and_is_refused_for_other_rows() {
     assert_eq!(progress, [1000, committed]);
 
     // The content that has failed would accept any rows under this id.
-    let shifted = bad.replace("1500,NA\n", "");
+    let shifted = bad.replace("1500,-1\n", "");
     assert!(is_id_in_use(load(&warehouse, "id", "t", &shifted).await.unwrap_err()));
     assert_eq!(count(&warehouse, "t").await, committed as u64);
 
-    let corrected = bad.replace("NA", "0");
+    let corrected = bad.replace("-1", "0");
     let loaded = load(&warehouse, "id", "t", &corrected).await.unwrap();
     assert_eq!(loaded, Loaded { added: 3000 - committed, skipped: committed });
 
@@ -69,7 +70,8 @@ async fn an_id_completes_its_own_load_and_is_refused_for_other_rows() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn keys_that_sqlite_takes_for_equal_are_in_the_same_content() {
-    let (_cluster, warehouse) = prepare(&["CREATE TABLE t (k INTEGER COLLATE NOCASE)"]).await;
+    // This type converts what looks like a number, and a load lets text into it too.
+    let (_cluster, warehouse) = prepare(&["CREATE TABLE t (k STRING COLLATE NOCASE)"]).await;
     let spellings = ["#", "#.0", "00#", " +#e0", "key#", "KEY#"];
     for spelling in spellings {
         let csv = file("k", 100, |k| spelling.replace('#', &k.to_string()));
@@ -83,8 +85,10 @@ async fn keys_that_sqlite_takes_for_equal_are_in_the_same_content() {
 async fn a_file_that_would_lose_rows_or_columns_is_refused() {
     let (_cluster, warehouse) = prepare(&["CREATE TABLE t (k, v, `w,`)"]).await;
     for (csv, reason) in [
-        ("k,v\n1,\"12 inch\n2,x\n", "line 2 has a quote"),
-        ("k,v\n0,x\n1,\"12 inch\n2,\"14 inch\n", "line 3 has a quote"),
+        ("k,v\n1,\"12 inch\n2,x\n", "line 2: column 2 (\"v\") has a quote"),
+        ("k,v\n0,x\n1,\"12 inch\n2,\"14 inch\n", "line 3: column 2 (\"v\") has a quote"),
+        ("k,v\n1,x\n,\n", "line 3: has nothing but commas"),
+        ("k;v\n1;x\n", "the columns are k;v"),
         ("k,v,V\n1,first,second\n", "more than one column"),
     ] {
         let error = load(&warehouse, csv, "t", csv).await.unwrap_err().to_string();
@@ -152,7 +156,10 @@ async fn the_rows_of_a_table_that_differs_between_contents_are_refused_until_it_
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_body_of_an_http_request_is_not_run_as_sql() {
-    let (cluster, warehouse) = prepare(&["CREATE TABLE t AS SELECT 1"]).await;
+    let (cluster, warehouse) = prepare(&["CREATE TABLE t (k)"]).await;
+    for content in 0..2 {
+        warehouse.run(ShardId(content), "INSERT INTO t VALUES (1)").await.unwrap();
+    }
     let locator = Locator::new(&cluster.coordinators, None).unwrap().with_timeout(TIMEOUT);
     let primary = locator.primary(ShardId(0)).await.unwrap();
 
@@ -187,4 +194,112 @@ async fn commands_use_the_saved_context_and_print_ids_counts_and_infinities() {
     for words in [&["--version"][..], &["help", "init"], &["help", "load"]] {
         assert_eq!(ask(words).code, Some(0), "{words:?}");
     }
+}
+
+#[tokio::test]
+async fn what_a_query_prints_loads_back_as_the_same_rows() {
+    let columns = "(k TEXT, amount INT, share REAL, day DATE, icon BLOB)";
+    let tables = ["t", "empty", "na"].map(|name| format!("CREATE TABLE {name} {columns}"));
+    let (cluster, warehouse) = prepare(&tables.each_ref().map(String::as_str)).await;
+    let csv = "k,amount,share,day,icon\n\
+               a,10,0.30000000000000004,2026-03-01,\\x89504e47\n\
+               ,,-Inf,\"\",text\n\
+               NA,20,,,\\x\n";
+    load(&warehouse, "id", "t", csv).await.unwrap();
+
+    let all = warehouse.query("SELECT * FROM t").await.unwrap();
+    let summary = "SELECT count(k), count(amount), avg(amount), count(day), min(share) < -1e308,
+                          max(icon) FROM results";
+    let expected = json!([[2, 2, 15.0, 2, 1, b"\x89PNG"]]);
+    assert_eq!(json!(all.combine(summary).unwrap().rows), expected);
+
+    for (table, marker) in [("empty", ""), ("na", "NA")] {
+        let printed = cluster.run(&["query", "SELECT * FROM t", "--null", marker]).await.unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, printed).unwrap();
+        let path = file.path().to_str().unwrap();
+        cluster.run(&["load", table, path, "--key", "k", "--null", marker]).await.unwrap();
+        assert_eq!(warehouse.query(&format!("SELECT * FROM {table}")).await.unwrap(), all);
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn text_in_a_number_column_is_refused_with_its_line_before_any_row_is_loaded() {
+    let (cluster, warehouse) = prepare(&["CREATE TABLE t (k BIGINT, v DECIMAL(8, 2))"]).await;
+    let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+
+    let fields = ["\"1,250.50\"", "$40", "NA", "NaN", "\"\"", "0x10", "5%", "1 000", "1\u{A0}"];
+    for last in fields.map(|field| format!("1,{field}")).iter().chain([&format!("{},1", u64::MAX)])
+    {
+        std::fs::write(&path, file("k,v", 1500, |k| format!("{k}, 1.5e3")) + last).unwrap();
+        let refused =
+            run(&mut cluster.command(&["load", "t", path.to_str().unwrap(), "--key", "k"]));
+        assert!(refused.err.contains("line 1502: column"), "{last}: {}", refused.err);
+    }
+    assert_eq!(count(&warehouse, "t").await, 0);
+}
+
+#[tokio::test]
+async fn a_table_keeps_its_key_and_what_would_break_it_is_refused() {
+    let (_cluster, warehouse) = prepare(&[
+        "CREATE TABLE old (k INTEGER PRIMARY KEY, v)",
+        "CREATE TABLE never_loaded (k, v)",
+        "CREATE TABLE emails (k, v UNIQUE)",
+        "CREATE TABLE source (k, v)",
+        "CREATE TRIGGER copy AFTER INSERT ON source BEGIN INSERT INTO emails VALUES (1, new.v); END",
+    ])
+    .await;
+    let execute = async |sql| warehouse.execute(sql, sql).await;
+    let rows = file("k,v", 50, |k| format!("{k},v{k}"));
+    load(&warehouse, "first", "old", &rows).await.unwrap();
+
+    for sql in [
+        "DROP TRIGGER IF EXISTS missing",
+        "CREATE TABLE swapped AS SELECT v AS k, k AS v FROM old",
+        "CREATE TABLE copied AS SELECT * FROM old",
+        "ALTER TABLE old RENAME TO t",
+        "CREATE TABLE old (k, v)",
+        "CREATE UNIQUE INDEX both ON t (v, k)",
+        "CREATE UNIQUE INDEX early ON old (v)",
+        "UPDATE t SET v = upper(v)",
+        "CREATE VIRTUAL TABLE search USING fts5(v)",
+        "INSERT INTO search SELECT v FROM t",
+    ] {
+        execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
+    }
+    load(&warehouse, "copied", "copied", &rows).await.unwrap();
+    warehouse.load("old", "old", "v", rows.as_bytes(), |_| {}).await.unwrap();
+
+    let endless = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n)
+                   INSERT INTO never_loaded SELECT k, k FROM n";
+    for (sql, reason) in [
+        ("INSERT INTO t VALUES (100, 'x')", "only `load`"),
+        ("REPLACE INTO copied SELECT * FROM swapped", "only `load`"),
+        ("INSERT INTO emails SELECT * FROM t", "only `load`"),
+        ("/* one */ insert into never_loaded values (1, 2)", "the same rows"),
+        ("INSERT INTO never_loaded SELECT count(*), 0 FROM t", "the same rows"),
+        ("CREATE TABLE one AS SELECT 1", "the same rows"),
+        (endless, "even on empty tables"),
+        ("UPDATE t SET k = k + 100", "is the distribution key"),
+        ("UPDATE t SET rowid = rowid + 100", "is the distribution key"),
+        ("CREATE UNIQUE INDEX by_v ON t (v)", "lacks the distribution key"),
+        ("CREATE UNIQUE INDEX by_k ON swapped (k)", "no distribution key"),
+        ("ALTER TABLE copied DROP COLUMN k", "committed on no content"),
+    ] {
+        let error = execute(sql).await.expect_err(sql).to_string();
+        assert!(error.contains(reason), "{sql}: {error}");
+    }
+
+    for (table, key, reason) in [
+        ("T", "v", "is distributed by \"k\""),
+        ("emails", "k", "lacks the distribution key"),
+        ("swapped", "k", "are not distributed by"),
+        ("source", "k", "only `load` can add rows to \"emails\""),
+    ] {
+        let loaded = warehouse.load("second", table, key, rows.as_bytes(), |_| {}).await;
+        let error = loaded.expect_err(table).to_string();
+        assert!(error.contains(reason), "{table}: {error}");
+    }
+    assert_eq!(count(&warehouse, "t JOIN copied USING (k)").await, 100);
 }

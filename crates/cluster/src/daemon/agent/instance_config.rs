@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use outrigger_net::internals::{join_address, split_address};
+use outrigger_input::{join_address, split_address};
 use outrigger_node::Error;
 use outrigger_replica::Identity;
 use outrigger_wal::internals::disk::{replace, write_private};

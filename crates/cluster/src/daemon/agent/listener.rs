@@ -13,9 +13,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use outrigger_input::join_address;
 use outrigger_net::internals::rpc::{ConnectionHandle, Naming, Reply, Services};
 use outrigger_net::internals::{
-    ConnectionId, Listener, PeerEvent, Resolver, TransportConfig, agent_id, join_address, truncated,
+    ConnectionId, Listener, PeerEvent, Resolver, TransportConfig, agent_id, truncated,
 };
 use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_node::{Certificates, Error, ErrorKind};

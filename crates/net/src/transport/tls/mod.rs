@@ -30,7 +30,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use self::read_limit::ReadLimited;
 pub use self::trust::{NameLists, Trust};
 pub use self::verify::certificate_uri;
-use self::verify::{Purpose, Verifier};
+use self::verify::{ALGORITHMS, Purpose, Verifier};
 use crate::error::Error;
 use crate::peer_identity::{IdentityError, PeerIdentity};
 
@@ -329,6 +329,11 @@ fn configure(credentials: Credentials) -> Result<ActiveIdentity, Error> {
     let invalid = |error| unusable(&error, &credentials);
     let identity = credentials.check(Duration::ZERO)?;
     let provider = Arc::new(provider());
+    if provider.key_provider.load_private_key(credentials.key.clone_key()).is_err() {
+        let text = format!("its key is damaged, or of a kind that is not supported; {ALGORITHMS}");
+        return Err(Error::Credentials { text });
+    }
+
     let verifier = Arc::new(Verifier::new(&credentials, &provider)?);
     let own_protocol = Arc::new(Verifier::new(&credentials, &provider)?.without_listed_clients());
 

@@ -29,6 +29,10 @@ use super::trust::{Trust, unlisted};
 use crate::error::Error;
 use crate::peer_identity::{IdentityError, PeerIdentity};
 
+/// What the provider `ring` can sign and verify.
+pub(super) const ALGORITHMS: &str = "use RSA of 2048 to 4096 bits with SHA-256, SHA-384 or SHA-512, \
+                                     ECDSA on P-256 or P-384 with SHA-256 or SHA-384, or Ed25519";
+
 /// Verifies certificates.
 #[derive(Debug)]
 pub(super) struct Verifier {
@@ -211,6 +215,12 @@ fn refusal(error: webpki::Error, purpose: Purpose) -> rustls::Error {
         }
         webpki::Error::UnsupportedCertVersion => {
             other("it is not X.509 version 3; issue it with a subject alternative name".to_owned())
+        }
+        webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+        | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_)
+        | webpki::Error::UnsupportedCrlSignatureAlgorithmContext(_)
+        | webpki::Error::UnsupportedCrlSignatureAlgorithmForPublicKeyContext(_) => {
+            other(format!("its signature or its authority's key is not supported; {ALGORITHMS}"))
         }
         error => other(error.to_string()),
     }

@@ -3,9 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser};
+#[cfg(feature = "archive")]
+use outrigger_archive::internals::ArchiveUrl;
+use outrigger_input::{Address, parse_name, parse_path};
 use outrigger_wal::ClusterId;
 
-use super::{MEMBER_KINDS, NodeConfig, member_kind};
+use super::NodeConfig;
+use super::formats::{MEMBER_KINDS, member_kind};
 use crate::identity::TlsArguments;
 
 /// One node of a group that fails over by itself
@@ -59,13 +63,14 @@ struct CommandLine {
 #[command(about = None, long_about = None)]
 pub struct NodeArgs {
     /// The directory of all files of this node
-    #[arg(long)]
+    #[arg(long, value_parser = parse_path)]
     dir: PathBuf,
     /// The address of this node, as the peers have it
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse)]
     address: String,
     /// The addresses of all nodes, in the same order on each; with --join, the seeds
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required = true)]
+    #[arg(value_parser = Address::parse)]
     peers: Vec<String>,
     /// Add this node to the group of the seeds, and let other nodes add themselves
     #[arg(long, value_name = "KIND", value_parser = MEMBER_KINDS)]
@@ -79,10 +84,10 @@ pub struct NodeArgs {
     #[arg(long)]
     init: bool,
     /// Existing data on the first peer, which a new group begins with; give it to all nodes
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = parse_path)]
     import: Option<PathBuf>,
     /// The address at which this node serves clients
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse)]
     clients: Option<String>,
     /// How many of the first peers hold the data; the others only vote [default: all]
     #[arg(long)]
@@ -96,17 +101,17 @@ pub struct NodeArgs {
     #[command(flatten)]
     other_tls: TlsArguments,
     /// Names in the ordinary certificates that may administer the group
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name::<String>)]
     tls_operators: Option<Vec<String>>,
     /// Admit other users and hosts without certificates
     #[arg(long, conflicts_with = "tls")]
     plaintext: bool,
     /// The archive that gets the log and the state, such as file:///backups/prod
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = ArchiveUrl::parse)]
     #[cfg(feature = "archive")]
     archive: Option<String>,
     /// The archive of another group, from which a new group takes its first state
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = ArchiveUrl::parse)]
     #[cfg(feature = "archive")]
     restore_from: Option<String>,
     /// The state to restore

@@ -1,317 +1,238 @@
-//! The configuration of a node, with its defaults and its validation.
+//! The configuration of a node, with its defaults.
 
 #[cfg(feature = "clap")]
 mod arguments;
+mod check;
 mod clock;
+mod formats;
 
-use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
+#[cfg(feature = "archive")]
+use outrigger_archive::internals::ArchiveUrl;
+use outrigger_input::{Address, AddressList, Opaque, Table, table};
 use outrigger_net::TcpOptions;
-use outrigger_net::internals::split_address;
 use outrigger_replica::SyncLevel;
-use outrigger_replica::internals::voters::{Acceptor, MemberKind};
+use outrigger_replica::internals::voters::MemberKind;
 use outrigger_wal::ClusterId;
-use outrigger_wal::internals::format::is_segment_bytes;
-use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::clock::Clock;
+use self::formats::{Join, Level};
 use super::port::SuppliedListener;
 use super::storage::archive;
-use crate::error::Error;
-use crate::identity::{TlsConfig, check_tls};
-use crate::node_core::BootstrapTerms;
-use crate::overload;
-use crate::settings::{ReplicaSettings, Settings};
+use crate::identity::TlsConfig;
+use crate::node_core::{BootstrapTerms, DEFAULT_TAKEOVER};
+use crate::overload::{MAX_FEEDS, MAX_PENDING_BYTES, MAX_PENDING_READS, MAX_PENDING_WRITES};
+use crate::settings::ReplicaSettings;
+#[cfg(feature = "archive")]
+use crate::settings::{Retention, archive_interval, archive_keep, archive_keep_snapshots};
 use crate::state_machine::CommandEncoding;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
 #[cfg(feature = "clap")]
 pub use self::arguments::NodeArgs;
 
-/// Configuration of a node. All nodes of a new group need the same `peers`, `replicas`,
-/// `min_in_sync`, `segment_bytes`, `import` and `restore`.
-///
-/// ```
-/// # use outrigger_node::NodeConfig;
-/// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
-/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers);
-/// ```
-///
-/// Use the same configuration at every start, and bootstrap the group once with
-/// [`Node::init`](crate::Node::init).
-///
-/// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
-/// `NodeConfig::from_args` reads it from the command line.
-///
-/// A setting that is marked *advanced* should rarely need a change. It is outside the compatibility
-/// promise, so any version may rename or remove it.
-#[derive(Clone, Debug, Deserialize)]
-#[non_exhaustive]
-pub struct NodeConfig {
-    /// The directory that holds all files of this node. If this path, `import` or a path in `tls`
-    /// is relative, it is resolved when the node opens.
-    pub data_dir: PathBuf,
-    /// The address of this node, `host:port`, exactly as it appears in `peers`. With port 0, the
-    /// node takes a free port at its first start and keeps it from then on;
-    /// [`Node::address`](crate::Node::address) returns the result.
-    pub address: String,
-    /// The node's old address, if it has moved. By setting this you confirm that the node was moved
-    /// and not cloned. Without it, a node that has moved waits until it is added at its new
-    /// address. Default: none.
-    #[serde(default)]
-    pub previous_address: Option<String>,
-    /// The addresses of all nodes, this one included, in the same order on each node. Three or more
-    /// nodes survive the loss of one. A node that is added later needs its own address and
-    /// that of one running node. With [`join`](Self::join), these are the seeds instead.
-    pub peers: Vec<String>,
-    /// Lets this node add itself to a group as this kind of member, and lets other nodes add
-    /// themselves while it is the primary. In a file it is `"replica"`, `"read-replica"` or
-    /// `"witness"`. Default: none, so only an administrator adds nodes.
-    ///
-    /// `peers` are then *seeds*: any nodes of the group, which need not include this one. Only the
-    /// first seed can bootstrap a group, and it does so alone.
-    ///
-    /// The second replica forms a pair with the first. From three voters on, joins keep their number
-    /// odd: a replica is a [learner](crate::NodeRole::Learner) until another one joins, or until it
-    /// takes the place of a voter that is gone.
-    #[serde(default, deserialize_with = "join")]
-    pub join: Option<MemberKind>,
-    /// The only group that this node may join, as [`NodeStatus::group`](crate::NodeStatus::group)
-    /// shows it on any member. The id stays valid after a forced recovery. A node with this setting
-    /// never bootstraps a group, and does not open the directory of another one. Needs
-    /// [`join`](Self::join). Default: the group of the seeds.
-    #[serde(default)]
-    pub group: Option<ClusterId>,
-    /// Whether this node bootstraps a group with its peers as soon as all of them answer and are
-    /// empty, as [`Node::init`](super::Node::init) does.
-    ///
-    /// It is for the first start only, and a member of a group refuses to open with it. Nodes that
-    /// have lost their disks would otherwise bootstrap a second, empty group. With [`join`](Self::join) it
-    /// needs at least two seeds, because the loss of one disk would otherwise be enough. Default
-    /// `false`.
-    #[serde(default)]
-    pub init: bool,
-    /// Existing data that a new group begins with: the directory of a closed database for a state
-    /// on disk, one that an external state machine can restore, or a file with a state in memory as
-    /// CBOR. All nodes need the same value, but only the first peer needs the data. It is copied
-    /// when the group is bootstrapped, and ignored from then on. Default: the empty state.
-    #[serde(default)]
-    pub import: Option<PathBuf>,
-    /// Whether a new group begins with the data that is in the first peer's
-    /// [`ExternalStateMachine`](crate::ExternalStateMachine). That value is saved when the group is
-    /// bootstrapped, and belongs to the node from then on. All nodes need the same setting, and the
-    /// values of the others must be empty. Default `false`.
-    ///
-    /// Make a backup first. The node restores what it has saved into that same value, which loses
-    /// whatever `save` omits.
-    #[serde(default)]
-    pub import_value: bool,
-    /// The address to listen on. Set it if `address` is not one of this host's own, as behind NAT
-    /// or in a container. Default: `address`.
-    #[serde(default)]
-    pub listen: Option<String>,
-    #[serde(skip)]
-    pub(super) listener: SuppliedListener,
-    /// The number of nodes of a new group that hold the data: the first ones in `peers`. The others
-    /// are witnesses, which only vote. It has no effect with [`join`](Self::join), where each node
-    /// chooses its kind. Default: all of them.
-    #[serde(default)]
-    pub replicas: Option<usize>,
-    /// How a group with two replicas behaves while one of them is down. With 1, the remaining
-    /// replica acknowledges writes alone; with 2, writes wait. A group with more replicas always
-    /// commits on a majority. The group records this value at bootstrap, when a witness is added,
-    /// and when the last witness is removed.
-    ///
-    /// Default: 2, or 1 if `replicas` gives a new group a witness. With 1, the loss of one disk can lose acknowledged
-    /// writes.
-    #[serde(default)]
-    pub min_in_sync: Option<u8>,
-    /// Advanced: how far a mirror may lag behind its primary in applying the log, in bytes of log
-    /// space. A mirror that lags further does not count towards commits, so writes that need it
-    /// wait. This bounds what a new primary has to apply before it serves. Default 128 MiB.
-    #[serde(default = "max_apply_lag_bytes")]
-    pub max_apply_lag_bytes: u64,
-    /// How long a primary may be silent before another node takes over, or unable to work before
-    /// it steps down. A process that has exited is noticed at once, by its closed connections.
-    /// Connections also close after 10 s of silence, or when a vote takes more than 1.5 s, so no
-    /// value rules a failover out. Default 700 ms.
-    ///
-    /// Set it to at least five times the longest round trip between two nodes. The time limits for
-    /// connecting and for a silent mirror grow with it, up to three times their defaults.
-    #[serde(default = "takeover", with = "humantime_serde")]
-    pub takeover: Duration,
-    /// How long a write, a read or a change of the members may take. Default 10 s.
-    #[serde(default = "write_timeout", with = "humantime_serde")]
-    pub write_timeout: Duration,
-    /// How many writes may wait on this node, including those that other nodes have forwarded to
-    /// it, and those whose callers have gone. Further ones fail at once with
-    /// `WriteError::Overloaded`. Default 16,384.
-    #[serde(default = "max_pending_writes")]
-    pub max_pending_writes: usize,
-    /// The size of those writes' encoded commands from which further ones fail in the same way.
-    /// Default 256 MiB.
-    #[serde(default = "max_pending_bytes")]
-    pub max_pending_bytes: usize,
-    /// How many reads may wait on this node, including those that it confirms for other nodes.
-    /// Further ones that would have to wait fail at once with `ErrorKind::Overloaded`. Default
-    /// 65,536.
-    #[serde(default = "max_pending_reads")]
-    pub max_pending_reads: usize,
-    /// How many [change feeds](crate::ChangeFeed) this node serves at a time. Further ones fail with
-    /// `ErrorKind::Overloaded`. Default 4,096.
-    #[serde(default = "max_feeds")]
-    pub max_feeds: usize,
-    /// The largest encoded command that this node accepts, in bytes: from its own callers, and as
-    /// the primary from other nodes. It may change at any restart, because a node applies committed
-    /// commands of any size. A command takes about five times its size in memory while it is
-    /// written. Default 1,000,000.
-    #[serde(default = "max_command_bytes")]
-    pub max_command_bytes: usize,
-    /// The newest version of your commands that this program can apply. Raise it in each release
-    /// that adds a command, and write that command with
-    /// [`WriteOptions::require_version`](super::WriteOptions::require_version). Default 0.
-    #[serde(default)]
-    pub command_version: u32,
-    /// The name of this build of your program, such as its commit id. States are compared only
-    /// between nodes of the same build. Set it if one release has several executables, as on mixed
-    /// architectures, or if your code is in a shared library. It must then change with every
-    /// release. Default: a hash of the executable.
-    #[serde(default)]
-    pub build: Option<String>,
-    /// The settings of the node's replica. In a file, their keys are at the top level.
-    #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
-    pub settings: ReplicaSettings,
-    /// The address at which this node serves clients. The others learn it, so that they can
-    /// redirect clients to the primary ([`NodeStatus::primary_client_address`](crate::NodeStatus)).
-    /// Default: none.
-    #[serde(default)]
-    pub client_address: Option<String>,
-    /// A shared secret, ordinary certificates, or a host's directory from `outrigger cert`. If it
-    /// is set, the nodes use TLS 1.3 and authenticate each other. Needs the feature `tls`.
-    /// Default: none.
-    #[serde(default)]
-    pub tls: Option<TlsConfig>,
-    /// Whether everybody who can reach the port may read and write the state, and administer the
-    /// group. It cannot be combined with `tls`. Default `false`: without TLS, the node listens only
-    /// on loopback, and admits only its own user and root.
-    #[serde(default)]
-    pub plaintext: bool,
-    /// What a write waits for: `"durable"` (default), or `"applied"` on both replicas of a pair. A
-    /// group that uses `"applied"` accepts no third replica. Lower levels are refused, because only
-    /// a committed command has a reply. An [`Engine`](crate::Engine) chooses the level of each
-    /// commit itself, so its node also refuses `"applied"`.
-    #[serde(default, deserialize_with = "sync_level")]
-    pub sync_level: SyncLevel,
-    /// Advanced: the size of a log segment, a power of two from 4 MiB to 1 GiB. A node with an
-    /// empty log has two segments. All nodes need the same value, which cannot change after
-    /// bootstrap. Default 4 MiB.
-    #[serde(default = "segment_bytes")]
-    pub segment_bytes: u64,
-    /// The options of the sockets that carry the log.
-    #[serde(default)]
-    pub tcp: TcpOptions,
-    #[serde(skip)]
-    pub(super) clock: Clock,
-    /// The URL of the group's archive, the same on each node. Object stores need the feature
-    /// `cloud`. Default: none.
-    ///
-    /// Needs the feature `archive`.
-    #[cfg(feature = "archive")]
-    pub archive: Option<String>,
-    /// The file with the key that encrypts the archive. Default: none.
-    ///
-    /// Needs the feature `archive`.
-    #[cfg(feature = "archive")]
-    pub archive_key_file: Option<PathBuf>,
-    /// The interval at which the log is uploaded to the archive. Default `"5s"`.
-    ///
-    /// Needs the feature `archive`.
-    #[serde(default = "crate::settings::archive::archive_interval", with = "humantime_serde")]
-    #[cfg(feature = "archive")]
-    pub archive_interval: Duration,
-    /// How far back a point-in-time restore can go. Default `"14d"`.
-    ///
-    /// Needs the feature `archive`.
-    #[serde(
-        default = "crate::settings::archive::archive_keep",
-        deserialize_with = "crate::settings::archive::archive_retention"
-    )]
-    #[cfg(feature = "archive")]
-    pub archive_keep: Duration,
-    /// The number of snapshots that the archive keeps regardless of their age. Default 2.
-    ///
-    /// Needs the feature `archive`.
-    #[serde(default = "crate::settings::archive::archive_keep_snapshots")]
-    #[cfg(feature = "archive")]
-    pub archive_keep_snapshots: usize,
-    /// The first state of a new group, the same on each node. It is read when the group is
-    /// bootstrapped, and ignored from then on. Default: the empty state.
-    ///
-    /// Needs the feature `archive`.
-    #[cfg(feature = "archive")]
-    pub restore: Option<super::Restore>,
-}
+const MIN_SEGMENT_BYTES: u64 = 4 << 20;
 
-const fn max_apply_lag_bytes() -> u64 {
-    128 << 20
-}
-
-const fn takeover() -> Duration {
-    crate::node_core::DEFAULT_TAKEOVER
-}
-
-const fn write_timeout() -> Duration {
-    Duration::from_secs(10)
-}
-
-const fn max_pending_writes() -> usize {
-    overload::MAX_PENDING_WRITES
-}
-
-const fn max_pending_bytes() -> usize {
-    overload::MAX_PENDING_BYTES
-}
-
-const fn max_pending_reads() -> usize {
-    overload::MAX_PENDING_READS
-}
-
-const fn max_feeds() -> usize {
-    overload::MAX_FEEDS
-}
-
-const fn max_command_bytes() -> usize {
-    MAX_MESSAGE_BYTES
-}
-
-const fn segment_bytes() -> u64 {
-    4 << 20
-}
-
-fn sync_level<'de, D: Deserializer<'de>>(input: D) -> Result<SyncLevel, D::Error> {
-    match String::deserialize(input)?.as_str() {
-        "durable" => Ok(SyncLevel::Durable),
-        "applied" => Ok(SyncLevel::Applied),
-        other => Err(serde::de::Error::unknown_variant(other, &["durable", "applied"])),
+table! {
+    /// Configuration of a node. All nodes of a new group need the same `peers`, `replicas`,
+    /// `min_in_sync`, `segment_bytes`, `import` and `restore`.
+    ///
+    /// ```
+    /// # use outrigger_node::NodeConfig;
+    /// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
+    /// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers);
+    /// ```
+    ///
+    /// Use the same configuration at every start, and bootstrap the group once with
+    /// [`Node::init`](crate::Node::init).
+    ///
+    /// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
+    /// `NodeConfig::from_args` reads it from the command line.
+    ///
+    /// A setting that is marked *advanced* should rarely need a change. It is outside the
+    /// compatibility promise, so any version may rename or remove it.
+    #[derive(Clone, Debug)]
+    #[non_exhaustive]
+    pub struct NodeConfig {
+        /// The directory that holds all files of this node. If this path, `import` or a path in
+        /// `tls` is relative, it is resolved when the node opens.
+        pub data_dir: PathBuf;
+        /// The address of this node, `host:port`, exactly as it appears in `peers`. With port 0,
+        /// the node takes a free port at its first start and keeps it from then on;
+        /// [`Node::address`](crate::Node::address) returns the result.
+        pub address: String as Address;
+        /// The node's old address, if it has moved. By setting this you confirm that the node was
+        /// moved and not cloned. Without it, a node that has moved waits until it is added at its
+        /// new address. Default: none.
+        pub previous_address: Option<String> as Option<Address>;
+        /// The addresses of all nodes, this one included, in the same order on each node. Three or
+        /// more nodes survive the loss of one. A node that is added later needs its own address and
+        /// that of one running node. With [`join`](Self::join), these are the seeds instead.
+        pub peers: Vec<String> as AddressList;
+        /// Lets this node add itself to a group as this kind of member, and lets other nodes add
+        /// themselves while it is the primary. In a file it is `"replica"`, `"read-replica"` or
+        /// `"witness"`. Default: none, so only an administrator adds nodes.
+        ///
+        /// `peers` are then *seeds*: any nodes of the group, which need not include this one. Only
+        /// the first seed can bootstrap a group, and it does so alone.
+        ///
+        /// The second replica forms a pair with the first. From three voters on, joins keep their
+        /// number odd: a replica is a [learner](crate::NodeRole::Learner) until another one joins,
+        /// or until it takes the place of a voter that is gone.
+        pub join: Option<MemberKind> as Option<Join>;
+        /// The only group that this node may join, as
+        /// [`NodeStatus::group`](crate::NodeStatus::group) shows it on any member. The id stays
+        /// valid after a forced recovery. A node with this setting never bootstraps a group, and
+        /// does not open the directory of another one. Needs [`join`](Self::join). Default: the
+        /// group of the seeds.
+        pub group: Option<ClusterId> as Option<Opaque<ClusterId>>;
+        /// Whether this node bootstraps a group with its peers as soon as all of them answer and
+        /// are empty, as [`Node::init`](super::Node::init) does.
+        ///
+        /// It is for the first start only, and a member of a group refuses to open with it. Nodes
+        /// that have lost their disks would otherwise bootstrap a second, empty group. With
+        /// [`join`](Self::join) it needs at least two seeds, because the loss of one disk would
+        /// otherwise be enough. Default `false`.
+        pub init: bool = false;
+        /// Existing data that a new group begins with: the directory of a closed database for a
+        /// state on disk, one that an external state machine can restore, or a file with a state in
+        /// memory as CBOR. All nodes need the same value, but only the first peer needs the data.
+        /// It is copied when the group is bootstrapped, and ignored from then on. Default: the
+        /// empty state.
+        pub import: Option<PathBuf>;
+        /// Whether a new group begins with the data that is in the first peer's
+        /// [`ExternalStateMachine`](crate::ExternalStateMachine). That value is saved when the
+        /// group is bootstrapped, and belongs to the node from then on. All nodes need the same
+        /// setting, and the values of the others must be empty. Default `false`.
+        ///
+        /// Make a backup first. The node restores what it has saved into that same value, which
+        /// loses whatever `save` omits.
+        pub import_value: bool = false;
+        /// The address to listen on. Set it if `address` is not one of this host's own, as behind
+        /// NAT or in a container. Default: `address`.
+        pub listen: Option<String> as Option<Address>;
+        /// The number of nodes of a new group that hold the data: the first ones in `peers`. The
+        /// others are witnesses, which only vote. It has no effect with [`join`](Self::join), where
+        /// each node chooses its kind. Default: all of them.
+        pub replicas: Option<usize>;
+        /// How a group with two replicas behaves while one of them is down. With 1, the remaining
+        /// replica acknowledges writes alone; with 2, writes wait. A group with more replicas
+        /// always commits on a majority. The group records this value at bootstrap, when a witness
+        /// is added, and when the last witness is removed.
+        ///
+        /// Default: 2, or 1 if `replicas` gives a new group a witness. With 1, the loss of one disk
+        /// can lose acknowledged writes.
+        pub min_in_sync: Option<u8>;
+        /// Advanced: how far a mirror may lag behind its primary in applying the log, in bytes of
+        /// log space. A mirror that lags further does not count towards commits, so writes that
+        /// need it wait. This bounds what a new primary has to apply before it serves. Default 128
+        /// MiB.
+        pub max_apply_lag_bytes: u64 = 128 << 20;
+        /// How long a primary may be silent before another node takes over, or unable to work
+        /// before it steps down. A process that has exited is noticed at once, by its closed
+        /// connections. Connections also close after 10 s of silence, or when a vote takes more
+        /// than 1.5 s, so no value rules a failover out. Default 700 ms, and at least 50 ms.
+        ///
+        /// Set it to at least five times the longest round trip between two nodes. The time limits
+        /// for connecting and for a silent mirror grow with it, up to three times their defaults.
+        pub takeover: Duration = DEFAULT_TAKEOVER, in Duration::from_millis(50)..;
+        /// How long a write, a read or a change of the members may take. Default 10 s.
+        pub write_timeout: Duration = Duration::from_secs(10), in Duration::from_millis(1)..;
+        /// How many writes may wait on this node, including those that other nodes have forwarded
+        /// to it, and those whose callers have gone. Further ones fail at once with
+        /// `WriteError::Overloaded`. Default 16,384.
+        pub max_pending_writes: usize = MAX_PENDING_WRITES, in 1..;
+        /// The size of those writes' encoded commands from which further ones fail in the same way.
+        /// Default 256 MiB.
+        pub max_pending_bytes: usize = MAX_PENDING_BYTES, in 1..;
+        /// How many reads may wait on this node, including those that it confirms for other nodes.
+        /// Further ones that would have to wait fail at once with `ErrorKind::Overloaded`. Default
+        /// 65,536.
+        pub max_pending_reads: usize = MAX_PENDING_READS, in 1..;
+        /// How many [change feeds](crate::ChangeFeed) this node serves at a time. Further ones fail
+        /// with `ErrorKind::Overloaded`. Default 4,096.
+        pub max_feeds: usize = MAX_FEEDS;
+        /// The largest encoded command that this node accepts, in bytes: from its own callers, and
+        /// as the primary from other nodes. It may change at any restart, because a node applies
+        /// committed commands of any size. A command takes about five times its size in memory
+        /// while it is written. Default 1,000,000.
+        pub max_command_bytes: usize = MAX_MESSAGE_BYTES;
+        /// The newest version of your commands that this program can apply. Raise it in each
+        /// release that adds a command, and write that command with
+        /// [`WriteOptions::require_version`](super::WriteOptions::require_version). Default 0.
+        pub command_version: u32 = 0;
+        /// The name of this build of your program, such as its commit id. States are compared only
+        /// between nodes of the same build. Set it if one release has several executables, as on
+        /// mixed architectures, or if your code is in a shared library. It must then change with
+        /// every release. Default: a hash of the executable.
+        pub build: Option<String>;
+        /// The address at which this node serves clients. The others learn it, so that they can
+        /// redirect clients to the primary
+        /// ([`NodeStatus::primary_client_address`](crate::NodeStatus)). Default: none.
+        pub client_address: Option<String>;
+        /// A shared secret, ordinary certificates, or a host's directory from `outrigger cert`. If
+        /// it is set, the nodes use TLS 1.3 and authenticate each other. Needs the feature `tls`.
+        /// Default: none.
+        pub tls: Option<TlsConfig> as Option<Opaque<TlsConfig>>;
+        /// Whether everybody who can reach the port may read and write the state, and administer
+        /// the group. It cannot be combined with `tls`. Default `false`: without TLS, the node
+        /// listens only on loopback, and admits only its own user and root.
+        pub plaintext: bool = false;
+        /// What a write waits for: `"durable"` (default), or `"applied"` on both replicas of a
+        /// pair. A group that uses `"applied"` accepts no third replica. Lower levels are refused,
+        /// because only a committed command has a reply. An [`Engine`](crate::Engine) chooses the
+        /// level of each commit itself, so its node also refuses `"applied"`.
+        pub sync_level: SyncLevel as Level = SyncLevel::Durable;
+        /// Advanced: the size of a log segment, a power of two from 4 MiB to 1 GiB. A node with an
+        /// empty log has two segments. All nodes need the same value, which cannot change after
+        /// bootstrap. Default 4 MiB.
+        pub segment_bytes: u64 = MIN_SEGMENT_BYTES;
+        /// The options of the sockets that carry the log.
+        pub tcp: TcpOptions = TcpOptions::default();
+        /// The URL of the group's archive, the same on each node. Object stores need the feature
+        /// `cloud`. Default: none.
+        ///
+        /// Needs the feature `archive`.
+        #[cfg(feature = "archive")]
+        pub archive: Option<String> as Option<ArchiveUrl>;
+        /// The file with the key that encrypts the archive. Default: none.
+        ///
+        /// Needs the feature `archive`.
+        #[cfg(feature = "archive")]
+        pub archive_key_file: Option<PathBuf>;
+        /// The interval at which the log is uploaded to the archive. Default `"5s"`.
+        ///
+        /// Needs the feature `archive`.
+        #[cfg(feature = "archive")]
+        pub archive_interval: Duration = archive_interval();
+        /// How far back a point-in-time restore can go. Default `"14d"`.
+        ///
+        /// Needs the feature `archive`.
+        #[cfg(feature = "archive")]
+        pub archive_keep: Duration as Retention = archive_keep();
+        /// The number of snapshots that the archive keeps regardless of their age. Default 2.
+        ///
+        /// Needs the feature `archive`.
+        #[cfg(feature = "archive")]
+        pub archive_keep_snapshots: usize = archive_keep_snapshots();
+        /// The first state of a new group, the same on each node. It is read when the group is
+        /// bootstrapped, and ignored from then on. Default: the empty state.
+        ///
+        /// Needs the feature `archive`.
+        #[cfg(feature = "archive")]
+        pub restore: Option<super::Restore> as Option<Opaque<super::Restore>>;
     }
-}
-
-fn join<'de, D: Deserializer<'de>>(input: D) -> Result<Option<MemberKind>, D::Error> {
-    let name = String::deserialize(input)?;
-    let unknown = || serde::de::Error::unknown_variant(&name, &MEMBER_KINDS);
-    member_kind(&name).map(Some).ok_or_else(unknown)
-}
-
-/// The names of the kinds of members, in a file and on the command line.
-const MEMBER_KINDS: [&str; 3] = ["replica", "read-replica", "witness"];
-
-fn member_kind(name: &str) -> Option<MemberKind> {
-    let kinds = [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness];
-    MEMBER_KINDS.into_iter().zip(kinds).find(|(known, _)| *known == name).map(|(_, kind)| kind)
+    flatten {
+        /// The settings of the node's replica. In a file, their keys are at the top level.
+        pub settings: ReplicaSettings = ReplicaSettings::default();
+    }
+    skip {
+        pub(super) listener: SuppliedListener;
+        pub(super) clock: Clock;
+    }
 }
 
 /// Defines builder methods, each of which sets one field.
@@ -333,50 +254,13 @@ impl NodeConfig {
         address: impl Into<String>,
         peers: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
+        // A program that splits a list at its commas leaves the spaces after them.
+        let trimmed = |address: String| address.trim().to_owned();
         Self {
             data_dir: data_dir.into(),
-            address: address.into(),
-            previous_address: None,
-            peers: peers.into_iter().map(Into::into).collect(),
-            join: None,
-            group: None,
-            init: false,
-            import: None,
-            import_value: false,
-            listen: None,
-            listener: SuppliedListener::default(),
-            replicas: None,
-            min_in_sync: None,
-            max_apply_lag_bytes: max_apply_lag_bytes(),
-            takeover: takeover(),
-            write_timeout: write_timeout(),
-            max_pending_writes: max_pending_writes(),
-            max_pending_bytes: max_pending_bytes(),
-            max_pending_reads: max_pending_reads(),
-            max_feeds: max_feeds(),
-            max_command_bytes: max_command_bytes(),
-            command_version: 0,
-            build: None,
-            settings: ReplicaSettings::default(),
-            client_address: None,
-            tls: None,
-            plaintext: false,
-            sync_level: SyncLevel::Durable,
-            segment_bytes: segment_bytes(),
-            tcp: TcpOptions::default(),
-            clock: Clock::default(),
-            #[cfg(feature = "archive")]
-            archive: None,
-            #[cfg(feature = "archive")]
-            archive_key_file: None,
-            #[cfg(feature = "archive")]
-            archive_interval: crate::settings::archive::archive_interval(),
-            #[cfg(feature = "archive")]
-            archive_keep: crate::settings::archive::archive_keep(),
-            #[cfg(feature = "archive")]
-            archive_keep_snapshots: crate::settings::archive::archive_keep_snapshots(),
-            #[cfg(feature = "archive")]
-            restore: None,
+            address: trimmed(address.into()),
+            peers: peers.into_iter().map(|peer| trimmed(peer.into())).collect(),
+            ..Self::defaults()
         }
     }
 
@@ -418,121 +302,6 @@ impl NodeConfig {
         with_archive_keep(archive_keep: Duration) => archive_keep;
         with_archive_keep_snapshots(archive_keep_snapshots: usize) => archive_keep_snapshots;
         with_restore(restore: super::Restore) => Some(restore);
-    }
-
-    /// Validates the configuration, and returns the first error that it finds.
-    pub(super) fn check(&self) -> Result<(), Error> {
-        self.check_peers()?;
-        self.check_replication()?;
-        self.check_limits()?;
-        if self.import.is_some() && self.import_value {
-            return Err(self.invalid("a group begins with `import` or `import_value`, not both"));
-        }
-        if self.import_hash().is_some() && archive::restore_hash(self).is_some() {
-            return Err(self.invalid("a group begins with `import` or `restore`, not both"));
-        }
-
-        check_tls(self.listen_address(), self.tls.as_ref(), self.plaintext)?;
-
-        // Otherwise an empty node would notice bad archive settings only after joining a group.
-        #[cfg(feature = "archive")]
-        archive::open(self)?;
-
-        self.settings.check().map_err(|error| self.invalid(error))
-    }
-
-    fn check_peers(&self) -> Result<(), Error> {
-        if self.join.is_none() && !self.peers.contains(&self.address) {
-            return Err(self.invalid(format!("{} is not one of the peers", self.address)));
-        }
-        if self.peers.is_empty() {
-            return Err(self.invalid("a node that joins needs a seed in `peers`"));
-        }
-        if self.join.is_none() && self.group.is_some() {
-            return Err(self.invalid("`group` names the group to join, so it needs `join`"));
-        }
-
-        if self.init && self.join.is_some() && self.peers.len() == 1 {
-            return Err(self.invalid(
-                "with `init` and a single seed, that seed would start a second, empty group after \
-                 the loss of its disk; remove `init` and bootstrap the group once with \
-                 `Node::init` or `outrigger group init`, or list several seeds",
-            ));
-        }
-
-        let mut seen = BTreeSet::new();
-        for peer in &self.peers {
-            let is_repeated = !seen.insert(peer);
-            let is_other_node = is_repeated || *peer != self.address;
-            if is_other_node && matches!(split_address(peer), Some((_, 0))) {
-                return Err(self.invalid(format!(
-                    "the peer {peer} cannot be reached, because only a node's own address may have \
-                     port 0; bind a listener for each node first, and list their addresses"
-                )));
-            }
-            if is_repeated {
-                return Err(self.invalid(format!("{peer} is listed twice among the peers")));
-            }
-        }
-
-        // Every peer of a new group votes.
-        if self.peers.len() > outrigger_replica::internals::voters::MAX_VOTERS {
-            return Err(self.invalid(format!("{} peers are too many", self.peers.len())));
-        }
-        Ok(())
-    }
-
-    fn check_replication(&self) -> Result<(), Error> {
-        if self.min_in_sync.is_some_and(|count| !matches!(count, 1 | 2)) {
-            return Err(self.invalid("`min_in_sync` must be 1 or 2"));
-        }
-        if self.replicas == Some(0) {
-            return Err(self.invalid("a group needs a node that holds the data"));
-        }
-        if self.join.is_some() && self.sync_level == SyncLevel::Applied {
-            let cause =
-                "the `sync_level` applied allows at most two replicas, so it rules out `join`";
-            return Err(self.invalid(cause));
-        }
-        if self.sync_level < SyncLevel::Durable {
-            return Err(self.invalid("a reply needs the sync level durable or applied"));
-        }
-        Ok(())
-    }
-
-    fn check_limits(&self) -> Result<(), Error> {
-        if !is_segment_bytes(self.segment_bytes) || self.segment_bytes < segment_bytes() {
-            return Err(self.invalid("`segment_bytes` is no power of two from 4 MiB to 1 GiB"));
-        }
-
-        let limits = [
-            ("max_pending_writes", self.max_pending_writes),
-            ("max_pending_bytes", self.max_pending_bytes),
-            ("max_pending_reads", self.max_pending_reads),
-        ];
-        match limits.into_iter().find(|(_, limit)| *limit == 0) {
-            Some((name, _)) => Err(self.invalid(format!("`{name}` must be at least 1"))),
-            None => Ok(()),
-        }
-    }
-
-    /// Refuses `init` on a node whose group has started. If the setting could stay, nodes that start
-    /// before their volumes are mounted would bootstrap a second, empty group.
-    pub(super) fn check_init(&self, vote: Option<&Acceptor>) -> Result<(), Error> {
-        if !self.init || vote.is_none_or(|vote| vote.promised().number == 0) {
-            return Ok(());
-        }
-
-        let cause = "`init` is set, but this node belongs to a group already";
-        Err(Error::config(&self.data_dir, Error::NO_LINE, cause).with_advice(
-            "remove `init` or `--init`, which would bootstrap a second, empty group if the nodes \
-             ever started without their disks",
-        ))
-    }
-
-    fn invalid(&self, cause: impl Display) -> Error {
-        Error::config(&self.data_dir, Error::NO_LINE, cause)
-            .with_advice("correct the configuration of the node")
     }
 
     /// Returns how many freed segments the log keeps for reuse. A snapshot frees many at once, and

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use outrigger_archive::internals::restore::{self, is_staged};
-use outrigger_archive::internals::{Archive, ArchiveOptions, Inventory};
+use outrigger_archive::internals::{Archive, ArchiveOptions, ArchiveUrl, Inventory};
 use outrigger_archive::{ArchiveError, ArchiveStatus, Location, Target};
 use outrigger_replica::Identity;
 use outrigger_replica::internals::DataPart;
@@ -62,6 +62,7 @@ pub(crate) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
     };
     check_can_restore(dir)?;
 
+    let from = ArchiveUrl::parse(&from).map_err(|cause| ArchiveError::Config(cause.to_string()))?;
     let archive = Archive::open(&Location { url: from, key_file })?;
     let plan = Inventory::read(&archive)?.plan(&to)?;
     let [shard] = plan.shards.as_slice() else {

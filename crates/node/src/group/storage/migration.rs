@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use outrigger_net::internals::split_address;
+use outrigger_input::split_address;
 use outrigger_replica::internals::FileSlots;
 use outrigger_replica::internals::layout::VOTE;
 

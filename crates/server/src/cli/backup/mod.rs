@@ -9,6 +9,7 @@ mod history_loss;
 mod rows;
 mod second_site;
 pub(super) mod settings;
+mod url_option;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,9 +19,12 @@ use outrigger_archive::internals::{Archive, Inventory};
 use outrigger_archive::{Location, Target};
 use outrigger_cluster::internals::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
 use outrigger_cluster::internals::{Relay, ask_coordinator};
+use outrigger_input::parse_path;
 use outrigger_node::internals::build_runtime;
 
-use super::admin_client::{AdminClient, Confirm, DryRun, answer_error};
+pub(super) use self::url_option::UrlOption;
+use super::admin_client::{AdminClient, answer_error};
+use super::confirm::{Confirm, DryRun};
 use super::state::archive::verification_warning;
 use crate::{Error, Verdict};
 
@@ -95,7 +99,7 @@ pub(super) enum Backup {
 #[derive(Debug, Args)]
 pub(super) struct Source {
     /// Open the archive at this URL directly [default: the cluster's, through its coordinator]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = UrlOption)]
     from: Option<String>,
     /// The key of an encrypted archive
     #[arg(long, value_name = "FILE", value_parser = absolute)]
@@ -105,8 +109,8 @@ pub(super) struct Source {
 }
 
 /// Parses a path for other processes, which have another working directory.
-pub(super) fn absolute(text: &str) -> std::io::Result<PathBuf> {
-    std::path::absolute(text)
+pub(super) fn absolute(text: &str) -> anyhow::Result<PathBuf> {
+    Ok(std::path::absolute(parse_path(text)?)?)
 }
 
 /// Returns a way to the archive through the coordinator.
@@ -203,6 +207,10 @@ fn delete_point(name: &str, confirm: Confirm, source: &Source) -> Result<(), Err
 
 impl Backup {
     pub(super) fn run(self) -> Result<Verdict, Error> {
+        if matches!(self, Self::List(_) | Self::Get { .. } | Self::Export { .. }) {
+            crate::output::is_the_result();
+        }
+
         match self {
             Self::Configure(configure) => build_runtime()?.block_on(configure.run())?,
             Self::Promote(promote) => build_runtime()?.block_on(promote.run())?,

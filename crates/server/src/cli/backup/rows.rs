@@ -9,12 +9,12 @@ use clap::Args;
 use outrigger_archive::Target;
 use outrigger_archive::internals::{Archive, Inventory, Plan, restore};
 use outrigger_cluster::internals::PartitionMap;
-use outrigger_kv::internals::{Buckets, LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
+use outrigger_kv::internals::{Buckets, LsmOptions, LsmStore, Rows, row_to_json};
 use outrigger_replica::StoreError;
 
 use super::Source;
 use crate::Error;
-use crate::output::{Lines, print_bytes, print_error, print_json};
+use crate::output::{self, Lines, print_bytes, print_error, print_json};
 use crate::scratch::scratch_dir;
 
 #[derive(Debug, Args)]
@@ -111,10 +111,9 @@ impl PastState {
                     continue;
                 }
 
-                if self.source.client.json {
-                    lines.json(&row_to_json(&key, &value))?;
-                } else {
-                    lines.text(format_args!("{}", to_export_line(&key, &value)))?;
+                lines.row(&key, &value, self.source.client.json)?;
+                if output::has_failed() {
+                    return Ok(());
                 }
             }
         }

@@ -19,9 +19,11 @@ use outrigger_cluster::internals::{ArchiveReport, ArchiveSettings, FollowSetting
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::UrlOption;
 use super::settings::report;
 use crate::Error;
-use crate::cli::admin_client::{AdminClient, Confirm, answer_error};
+use crate::cli::admin_client::{AdminClient, answer_error};
+use crate::cli::confirm::Confirm;
 use crate::cli::page::Page;
 use crate::launcher::archive::POLL_INTERVAL;
 use crate::output::print_answer;
@@ -30,6 +32,7 @@ use crate::wait_progress::WaitProgress;
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Follow {
     /// URL of the source's archive
+    #[arg(value_parser = UrlOption)]
     url: String,
     /// Key of that archive, at this path on every host
     #[arg(long, value_name = "FILE", value_parser = super::absolute)]

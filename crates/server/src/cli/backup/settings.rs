@@ -9,23 +9,26 @@ use std::time::Duration;
 use clap::Args;
 use outrigger_archive::Location;
 use outrigger_cluster::internals::{ArchiveReport, ArchiveSettings};
+use outrigger_input::parse_duration;
 use outrigger_node::internals::settings::parse_retention;
 
+use super::UrlOption;
 use super::history_loss;
 use crate::Error;
-use crate::cli::admin_client::{AdminClient, Confirm};
+use crate::cli::admin_client::AdminClient;
+use crate::cli::confirm::Confirm;
 use crate::launcher::archive;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Configure {
     /// file:///DIRECTORY, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = UrlOption)]
     archive: Option<String>,
     /// Encrypt with the key at this path on every host; it stays when the URL changes
     #[arg(long, value_name = "FILE", value_parser = super::absolute)]
     key_file: Option<PathBuf>,
     /// How often the log is uploaded [initially: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     interval: Option<Duration>,
     /// How far back any moment can be restored [initially: 14d]
     #[arg(long, value_name = "DURATION", value_parser = parse_retention)]

@@ -12,6 +12,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::{ClusterReport, cluster_report};
 use outrigger_cluster::process_health;
+use outrigger_input::{join_address, split_address};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -107,8 +108,8 @@ async fn serve_on(address: String, transport: Transport, pages: Arc<Pages>) {
 
 /// Returns the address of the pages of a process that listens at `listen`.
 fn page_address(listen: &str, port_offset: u16) -> Option<String> {
-    let (host, port) = listen.rsplit_once(':')?;
-    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(port_offset)?))
+    let (host, port) = split_address(listen)?;
+    Some(join_address(host, port.checked_add(port_offset)?))
 }
 
 fn json_page(value: &Value) -> Response {

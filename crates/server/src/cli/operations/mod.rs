@@ -11,7 +11,8 @@ use clap::{Args, Subcommand};
 use outrigger_cluster::internals::admin::{Answer, OperationId, OperationState, Outcome, Request};
 
 pub(super) use self::follow::{Follow, Report, submit};
-use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::admin_client::{AdminClient, answer_error};
+use super::confirm::Confirm;
 use super::page::{Label, Page, Row, UNTITLED};
 use super::time::utc;
 use crate::{Error, Verdict};
@@ -58,6 +59,7 @@ impl Operations {
 
         match self.verb.unwrap_or(Verb::List) {
             Verb::List => {
+                crate::output::is_the_result();
                 let mut page = Page::default();
                 add_table(&mut page, UNTITLED, &all);
                 page.print(client.json)?;

@@ -10,8 +10,11 @@
 use anyhow::{anyhow, bail};
 use outrigger_cluster::internals::admin::RecoverMode;
 use outrigger_cluster::internals::placement::InstanceLocation;
+use outrigger_input::Host;
 
-use crate::cli::input_file::{self, LineError};
+use crate::cli::input_file::{self, LineError, Place};
+
+const FORM: &str = "[HOST|]ADDRESS|PORT|DATADIR";
 
 /// A line of the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -78,19 +81,25 @@ fn check_unique(entry: &Entry, earlier: &[Entry]) -> anyhow::Result<()> {
 }
 
 fn parse_entry(line: usize, text: &str) -> anyhow::Result<Entry> {
-    let mut parts = text.split_whitespace();
-    let (Some(first), second, None) = (parts.next(), parts.next(), parts.next()) else {
-        bail!("has more than two places; paths must not contain blanks");
+    let mut places = input_file::places(text, FORM)?.into_iter();
+    let (Some(mut first), second, None) = (places.next(), places.next(), places.next()) else {
+        bail!("has more than two places");
     };
 
-    let (mode, first) = match first.split_once('|') {
-        Some(("I" | "i", rest)) => (RecoverMode::Auto, rest),
+    let letter = match first.fields[..] {
+        [letter @ ("I" | "i" | "F" | "f" | "D" | "d"), _, _, ..] => {
+            first.fields.remove(0);
+            letter
+        }
+        _ => "I",
+    };
+    let mode = match letter {
+        "F" | "f" => RecoverMode::Full,
         // Files from WarehousePG may have this letter, which would otherwise pass for a host.
-        Some(("D" | "d", _)) => bail!(
+        "D" | "d" => bail!(
             "the mode D is not supported; use F, which skips the data that the instance already has"
         ),
-        Some(("F" | "f", rest)) => (RecoverMode::Full, rest),
-        _ => (RecoverMode::Auto, first),
+        _ => RecoverMode::Auto,
     };
 
     let failed = parse_location(first)?;
@@ -104,24 +113,21 @@ fn parse_entry(line: usize, text: &str) -> anyhow::Result<Entry> {
     }
 }
 
-fn parse_location(text: &str) -> anyhow::Result<Location> {
-    let parts: Vec<_> = text.split('|').collect();
-    let (host, address, port, data_dir) = match parts[..] {
-        [address, port, data_dir] => (None, address, port, data_dir),
-        [host, address, port, data_dir] => (Some(host.to_owned()), address, port, data_dir),
-        _ => bail!("{text:?}: give [HOST|]ADDRESS|PORT|DATADIR"),
+fn parse_location(Place { fields, data_dir }: Place<'_>) -> anyhow::Result<Location> {
+    let (host, address, port) = match fields[..] {
+        [address, port] => (None, address, port),
+        [host, address, port] => (Some(host.to_owned()), address, port),
+        _ => bail!("give {FORM}"),
     };
 
-    let port = port.parse().map_err(|_| anyhow!("{text:?}: {port:?} is not a port"))?;
-    if address.is_empty() || !data_dir.starts_with('/') {
-        bail!("{text:?}: give an address, and a data directory that begins with '/'");
-    }
-    Ok(Location { host, address: address.to_owned(), port, data_dir: data_dir.to_owned() })
+    let port = port.parse().map_err(|_| anyhow!("{port:?} is not a port"))?;
+    Ok(Location { host, address: Host::parse(address)?, port, data_dir })
 }
 
 /// Formats a place as it is written in the file.
 pub(super) fn format_place(place: &InstanceLocation) -> String {
-    format!("{}|{}|{}|{}", place.host, place.address, place.port, place.data_dir)
+    let data_dir = input_file::format_path(&place.data_dir);
+    format!("{}|{}|{}|{data_dir}", place.host, place.address, place.port)
 }
 
 #[cfg(test)]

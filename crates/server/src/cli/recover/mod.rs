@@ -33,9 +33,11 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterState, RecoverMode, Task};
+use outrigger_input::parse_name;
 
 use self::plan::Plan;
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::AdminClient;
+use super::confirm::Confirm;
 use super::hosts::{check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file};
 use super::operations::Follow;
 use super::page::Page;
@@ -60,7 +62,7 @@ pub(super) struct Recover {
     rebalance: bool,
     /// Rebuild the failed instances on these hosts; failed hosts are assigned in the order of their
     /// names
-    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',', value_parser = parse_name::<String>)]
     #[arg(conflicts_with_all = ["full", "input"])]
     onto: Vec<String>,
     /// File with the instances to recover, one per line: `[I|F|][HOST|]ADDRESS|PORT|DATADIR`,

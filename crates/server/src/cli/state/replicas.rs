@@ -17,6 +17,7 @@ use outrigger_cluster::internals::placement::Role;
 use outrigger_cluster::internals::{
     Dbid, DesiredState, ProcessState, Readiness, SyncMode, UpStatus, short_id,
 };
+use outrigger_input::split_address;
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 /// One replica of a shard.
@@ -247,8 +248,7 @@ impl ReplicaEntry<'_> {
 
     /// Returns the first address without its port.
     pub(in crate::cli) fn address(&self) -> &str {
-        outrigger_net::internals::split_address(self.first_address())
-            .map_or("", |(address, _)| address)
+        split_address(self.first_address()).map_or("", |(address, _)| address)
     }
 
     pub(super) fn client_addresses(&self) -> &[String] {
@@ -256,8 +256,7 @@ impl ReplicaEntry<'_> {
     }
 
     pub(in crate::cli) fn port(&self) -> u16 {
-        let port = self.first_address().rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        port.unwrap_or(0)
+        split_address(self.first_address()).map_or(0, |(_, port)| port)
     }
 
     /// Returns the name of the host; without a catalog row, the address.

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use outrigger_net::internals::{Resolver, join_address, split_address};
+use outrigger_input::{join_address, split_address};
+use outrigger_net::internals::Resolver;
 
 use crate::catalog::tables::Host;
 

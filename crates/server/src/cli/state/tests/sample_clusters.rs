@@ -111,6 +111,7 @@ pub(in crate::cli) fn with_contents(contents: u16) -> ClusterState {
             primary: rows[0].row.instance,
             replicas: rows.into_iter().map(replica).collect(),
             condition: ShardCondition::Steady,
+            problems: Vec::new(),
             note: "ok".to_owned(),
         }
     };

@@ -1,38 +1,35 @@
-//! `outrigger mirrors add` and `outrigger mirrors move`.
+//! `outrigger mirrors move`.
 //!
-//! Both show their plan before they change anything. A mirror moves by being replaced: a new one is
-//! built from the primary, and the old one is removed only once that is in sync. The file that
-//! undoes a move exists before the move begins.
+//! A mirror moves by being replaced: a new one is built from the primary, and the old one is removed
+//! only once that is in sync. The file that undoes a move exists before the move begins.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
 use outrigger_cluster::internals::admin::{
-    ClusterSpec, ClusterState, PlannedRecovery, RecoverMode, Replacement, ReplicaPlan,
+    ClusterState, PlannedRecovery, RecoverMode, Replacement, ReplicaPlan,
 };
 use outrigger_cluster::internals::placement::{
-    InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
-    move_mirrors,
+    InstanceLocation, Layout, MirrorMove, Role, move_mirrors,
 };
-use outrigger_cluster::internals::{Dbid, Host, Instance, MirroringPolicy};
-use outrigger_node::internals::settings::SettingValue;
+use outrigger_cluster::internals::{Dbid, Instance};
+use outrigger_input::shell_word;
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{
-    check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
-};
-use super::input_file::{self, LineError};
-use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
-use super::operations::Follow;
-use super::page::{Cell, Label, Page, Row, UNTITLED};
-use super::recover::lost_commits::warn_of_lost_commits;
-use super::state::replicas::{Pair, data_pairs};
-use super::time::stamp;
+use super::move_file::{MoveRequest, parse};
+use crate::cli::admin_client::AdminClient;
+use crate::cli::confirm::Confirm;
+use crate::cli::hosts::check_data_dirs;
+use crate::cli::input_file;
+use crate::cli::layout::{existing_layout, new_row, place_of, with_dbids};
+use crate::cli::operations::Follow;
+use crate::cli::page::{Cell, Label, Page, Row, UNTITLED};
+use crate::cli::recover::lost_commits::warn_of_lost_commits;
+use crate::cli::state::replicas::{Pair, data_pairs};
+use crate::cli::time::stamp;
 use crate::output::print_error;
 use crate::{Error, Verdict, output_file};
 
@@ -47,22 +44,8 @@ const MOVES: &[Label] = &[
 ];
 
 #[derive(Debug, Args)]
-pub(super) struct AddMirrors {
-    /// Put the mirrors of each host's primaries on different hosts; without this they all go to the
-    /// next host
-    #[arg(long)]
-    spread: bool,
-    #[command(flatten)]
-    follow: Follow,
-    #[command(flatten)]
-    confirm: Confirm,
-    #[command(flatten)]
-    client: AdminClient,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct MoveMirrors {
-    /// File with one move per line: `CONTENT|HOST|PORT|DATADIR`; `#` begins a comment
+pub(in crate::cli) struct MoveMirrors {
+    /// File with one move per line: `CONTENT|HOST|PORT|DATADIR`; ` #` begins a comment
     #[arg(short = 'i', long = "input", value_name = "FILE")]
     input: PathBuf,
     #[command(flatten)]
@@ -71,124 +54,6 @@ pub(super) struct MoveMirrors {
     confirm: Confirm,
     #[command(flatten)]
     client: AdminClient,
-}
-
-impl AddMirrors {
-    pub(super) async fn run(self) -> Result<Verdict, Error> {
-        let client = &self.client;
-        let state = client.state().await?;
-        check_file_is_of_cluster(client, &state, self.client.address.file.as_deref()).await?;
-
-        let MirrorRequest { before, mirroring, hosts } = self.request(&state)?;
-        let after = add_mirrors(&before, mirroring).map_err(|refusal| match refusal {
-            PlacementError::HasMirrors { .. } => Error::refused(format!(
-                "{refusal}; to wait for mirrors that are being created, run \
-                 `outrigger operations`"
-            )),
-            other => Error::refused(other),
-        })?;
-
-        let rows = mirror_rows(&state, &after)?;
-        check_data_dirs(client, &state, &hosts, &rows).await?;
-        let mut plan = Page::default();
-        plan.line(format!("mirroring {mirroring}"));
-        add_instances(&mut plan, &rows);
-        self.confirm.plan(&plan, client, "Add these mirrors?").await?;
-        claim_agents(client, &state, &hosts).await?;
-
-        let settings = mirroring_settings(mirroring);
-        let rows = rows.into_iter().collect();
-        let added = ClusterSpec { hosts, rows, settings, ..ClusterSpec::default() };
-        let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
-        self.follow.run(client, task).await?.print(client, "every content has a mirror")
-    }
-
-    /// Combines the cluster as it runs with its file, if one was named. The file may add hosts, and
-    /// chooses the ports and directories of the mirrors. `--spread` overrides its `mirroring`.
-    fn request(&self, state: &ClusterState) -> Result<MirrorRequest, Error> {
-        let mut before = existing_layout(state);
-        let mut mirroring = if self.spread { Mirroring::Spread } else { Mirroring::Group };
-        let Some(path) = &self.client.address.file else {
-            return Ok(MirrorRequest { before, mirroring, hosts: Vec::new() });
-        };
-
-        let (config, listed) = hosts_from_file(path)?;
-        let requested = config.layout_request();
-        if !self.spread && requested.mirroring != Mirroring::None {
-            mirroring = requested.mirroring;
-        }
-
-        before.hosts = requested.hosts;
-        before.ports.mirrors = requested.ports.mirrors;
-        before.directories = requested.directories;
-        let hosts = new_hosts(state, listed.into_iter().map(|(_, row)| row).collect());
-        Ok(MirrorRequest { before, mirroring, hosts })
-    }
-}
-
-/// The input for placing the new mirrors.
-struct MirrorRequest {
-    /// The layout without them.
-    before: Layout,
-    mirroring: Mirroring,
-    /// Hosts that are not in the catalog yet.
-    hosts: Vec<Host>,
-}
-
-/// Returns the settings with which the catalog records how its mirrors are placed.
-fn mirroring_settings(mirroring: Mirroring) -> BTreeMap<String, u64> {
-    let policy = MirroringPolicy::from(mirroring).to_number();
-    let mut settings = BTreeMap::from([("mirroring".to_owned(), policy)]);
-    if let Mirroring::Block { hosts } = mirroring {
-        settings.insert("block_hosts".to_owned(), hosts as u64);
-    }
-    settings
-}
-
-/// Returns rows for the mirrors that the new layout has and the cluster lacks.
-fn mirror_rows(state: &ClusterState, after: &Layout) -> Result<Vec<(Dbid, Instance)>, Error> {
-    let rows = after
-        .segments(Role::Mirror)
-        .into_iter()
-        .map(|placed| new_row(placed.shard, Role::Mirror, &placed.location, after));
-    Ok(with_dbids(state, rows.collect::<Result<_, Error>>()?))
-}
-
-/// A line of the input file: the place for a mirror.
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct MoveRequest {
-    /// The number of the line, from 1.
-    number: usize,
-    shard: ShardId,
-    host: String,
-    port: u16,
-    data_dir: String,
-}
-
-fn parse(text: &str) -> Result<Vec<MoveRequest>, LineError> {
-    let mut requests = Vec::new();
-    for (number, line) in input_file::lines(text) {
-        let request = parse_line(number, line, &requests)
-            .map_err(|cause| LineError::new(number, format!("{line:?}: {cause}")))?;
-        requests.push(request);
-    }
-    Ok(requests)
-}
-
-fn parse_line(number: usize, line: &str, earlier: &[MoveRequest]) -> anyhow::Result<MoveRequest> {
-    let parts: Vec<_> = line.split('|').map(str::trim).collect();
-    let [shard, host, port, data_dir] = parts[..] else { bail!("give CONTENT|HOST|PORT|DATADIR") };
-
-    let shard = ShardId(shard.parse().context("the content is not a number")?);
-    if shard.0 < 0 {
-        bail!("the standby cannot be moved: use `standby remove` and `standby init`");
-    }
-
-    let port = port.parse().context("the port is not a number")?;
-    if let Some(other) = earlier.iter().find(|other| other.shard == shard) {
-        bail!("the content is already named in line {}", other.number);
-    }
-    Ok(MoveRequest { number, shard, host: host.to_owned(), port, data_dir: data_dir.to_owned() })
 }
 
 /// The move of a mirror to another place.
@@ -205,7 +70,7 @@ struct PlannedMove {
 }
 
 impl MoveMirrors {
-    pub(super) async fn run(self) -> Result<Verdict, Error> {
+    pub(in crate::cli) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
         let requests = input_file::read(&self.input, parse)?;
         let state = client.state().await?;
@@ -231,7 +96,8 @@ impl MoveMirrors {
         let undo_file = write_undo_file(&self.input, &planned)?;
         changes.added.rows = rows.into_iter().collect();
         let mut report = self.follow.run(client, changes.into()).await?;
-        let undo = format!("to undo this, run: outrigger move-mirrors -i {}", undo_file.display());
+        let undo =
+            format!("to undo this, run: outrigger move-mirrors -i {}", shell_word(&undo_file));
         report.page.remark("notes", undo);
         report.print(client, "the mirrors have moved")
     }
@@ -371,7 +237,9 @@ fn move_row(mirror: &PlannedMove) -> Row {
 fn undo_lines(planned: &[PlannedMove]) -> String {
     let mut text = String::new();
     for PlannedMove { shard, from, .. } in planned {
-        text.push_str(&format!("{shard}|{}|{}|{}\n", from.host, from.port, from.data_dir));
+        let InstanceLocation { host, port, data_dir, .. } = from.clone();
+        let request = MoveRequest { number: 0, shard: *shard, host, port, data_dir };
+        text.push_str(&format!("{request}\n"));
     }
     text
 }
@@ -392,8 +260,10 @@ fn write_undo_file(path: &Path, planned: &[PlannedMove]) -> Result<PathBuf, Erro
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::tests::sample_clusters;
+    use outrigger_cluster::internals::placement::PlacementError;
+
     use super::*;
+    use crate::cli::state::tests::sample_clusters;
 
     fn move_request(shard: i32, host: &str, port: u16, data_dir: &str) -> MoveRequest {
         let host = host.to_owned();
@@ -408,40 +278,6 @@ mod tests {
         third.host.addresses = vec!["127.0.0.3".to_owned()];
         state.hosts.push(third);
         state
-    }
-
-    #[test]
-    fn mirrors_are_planned_from_the_existing_layout() {
-        let state = sample_clusters::without_mirrors();
-        let after = add_mirrors(&existing_layout(&state), Mirroring::Group).unwrap();
-        let rows = mirror_rows(&state, &after).unwrap();
-        let places: Vec<_> = rows
-            .iter()
-            .map(|(dbid, row)| {
-                (dbid.0, row.shard.0, row.host.as_str(), row.port(), row.data_dir.as_str())
-            })
-            .collect();
-
-        assert_eq!(
-            places,
-            [
-                (7, 0, "sdw2", 6002, "/data/sdw2/mirror/gpseg0"),
-                (8, 1, "sdw1", 6002, "/data/sdw1/mirror/gpseg1"),
-            ]
-        );
-        assert_ne!(rows[0].1.instance, rows[1].1.instance);
-        assert!(matches!(
-            add_mirrors(&existing_layout(&sample_clusters::healthy()), Mirroring::Group),
-            Err(PlacementError::HasMirrors { .. })
-        ));
-    }
-
-    #[test]
-    fn the_mirror_port_base_setting_is_used() {
-        let mut state = sample_clusters::without_mirrors();
-        state.settings.insert("mirror_port_base".to_owned(), 9000);
-        let after = add_mirrors(&existing_layout(&state), Mirroring::Group).unwrap();
-        assert_eq!(mirror_rows(&state, &after).unwrap()[0].1.port(), 9000);
     }
 
     #[test]
@@ -500,14 +336,5 @@ mod tests {
         let refusal =
             move_mirrors(&layout, &[MirrorMove { dbid: planned.old, to: planned.to }]).unwrap_err();
         assert!(matches!(refusal, PlacementError::SameHost { .. }), "{refusal}");
-    }
-
-    #[test]
-    fn a_parse_error_names_the_line() {
-        for wrong in ["0|sdw1|8000", "x|sdw1|8000|/d", "0|sdw1|x|/d", "-1|sdw1|8000|/d"] {
-            assert_eq!(parse(&format!("# file\n{wrong}")).unwrap_err().line, 2, "{wrong}");
-        }
-        let twice = parse("0|a|1|/d\n0|b|1|/d\n").unwrap_err();
-        assert!(twice.line == 2 && twice.cause.contains("line 1"), "{twice:?}");
     }
 }
