@@ -290,6 +290,12 @@ def the_group_logs_in_as_libpq_does():
             -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:db.example
         sed -i s/^host/hostssl/ a/pg_hba.conf
         umask 77; echo '*:*:*:outrigger:secret' >.pgpass""")
+    run("""printf '[ca]\\ndefault_ca=d\\n[d]\\ndatabase=index\\ndefault_md=sha256\\n' >ca.cnf
+        ca='openssl ca -config ca.cnf -cert root.crt -keyfile root.key -crldays 9'
+        touch index; $ca -gencrl -out version-1.crl
+        echo crlnumber=number >>ca.cnf; echo 01 >number; $ca -gencrl -out empty.crl
+        $ca -revoke a/server.crt; $ca -gencrl -out revoked.crl
+        mkdir .postgresql; cp empty.crl .postgresql/root.crl""")
     group = Group([a.configure(ssl="on")], size=1).protect(a)
     base = f"hostaddr={a.host} user=outrigger sslrootcert=root.crt"
     for conninfo, words in [
@@ -298,6 +304,8 @@ def the_group_logs_in_as_libpq_does():
         (f"{base} sslmode=allow", None),
         (f"{base} host=other.example sslmode=verify-full", "invalid peer certificate"),
         (f"{base} sslmode=require sslrootcert=other.crt", "invalid peer certificate"),
+        (f"{base} sslmode=verify-ca sslcrl=revoked.crl", "Revoked"),
+        (f"{base} sslmode=require sslcrl=version-1.crl", "must have version 2"),
         (f"{base} sslmode=disable", "no pg_hba.conf entry"),
         (f"{base} password=wrong", "password authentication failed"),
     ]:

@@ -8,6 +8,9 @@ use outrigger_wal::internals::disk::LockError;
 
 pub(crate) type Result<T> = std::result::Result<T, ArchiveError>;
 
+pub(crate) const COLD: &str =
+    "is in cold storage (restore it there, and remove the lifecycle rule that moved it)";
+
 /// An error of archiving or restoring.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -83,6 +86,12 @@ pub enum ArchiveError {
         /// What is known about its format.
         cause: String,
     },
+    /// An object is in cold storage, from which it has to be restored before it can be read.
+    #[error("the archive is not available: {object} {COLD}")]
+    Cold {
+        /// Its name below the archive's URL.
+        object: String,
+    },
 }
 
 impl ArchiveError {
@@ -93,14 +102,6 @@ impl ArchiveError {
 
     pub(crate) fn corrupt(object: &str, cause: impl Into<String>) -> Self {
         Self::Corrupt { object: object.to_owned(), cause: cause.into() }
-    }
-
-    /// An object in cold storage counts as lost, so that a new snapshot replaces what needs it.
-    #[cfg(any(test, feature = "directory"))]
-    pub(crate) fn cold(object: &str) -> Self {
-        let cause =
-            "is in cold storage (restore it there, and remove the lifecycle rule that moved it)";
-        Self::corrupt(object, cause)
     }
 
     pub(crate) fn local(cause: impl std::fmt::Display) -> Self {

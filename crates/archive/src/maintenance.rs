@@ -296,7 +296,7 @@ impl NeededObjects {
             Ok(entries) => {
                 self.names.extend(entries.iter().map(|entry| name_hash(&object_of(entry).name)));
             }
-            Err(ArchiveError::Corrupt { .. }) => {
+            Err(ArchiveError::Corrupt { .. } | ArchiveError::Cold { .. }) => {
                 let series = Manifest::series_of(&index.name).unwrap_or(u64::MAX);
                 self.protected_series = self.protected_series.max(series);
             }

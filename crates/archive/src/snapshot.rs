@@ -46,8 +46,8 @@ pub(crate) fn upload(
         let object = known.get(&new.hash).cloned().unwrap_or(new);
         if !listing.has_complete(&object) && uploaded.insert(object.hash) {
             let created = archive.create_hashed(&object, payload);
-            if matches!(created, Err(ArchiveError::Corrupt { .. })) {
-                // A corrupt object occupies this name, so the next attempt must use new names.
+            if matches!(created, Err(ArchiveError::Corrupt { .. } | ArchiveError::Cold { .. })) {
+                // An unreadable object occupies this name, so the next attempt needs new names.
                 archive.change(manifest.shard, Manifest::raise_series)?;
             }
             created?;
@@ -94,7 +94,7 @@ fn previous_chunks(
     };
 
     let chunks = match archive.chunks(previous) {
-        Err(ArchiveError::Corrupt { .. }) => Vec::new(),
+        Err(ArchiveError::Corrupt { .. } | ArchiveError::Cold { .. }) => Vec::new(),
         chunks => chunks?,
     };
     Ok(chunks.into_iter().map(|chunk| (chunk.object.hash, chunk.object)).collect())

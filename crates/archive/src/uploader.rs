@@ -525,8 +525,8 @@ impl Uploader {
             )?;
             Ok(Some(ObjectRef::new(object.name.clone(), &payload)))
         });
-        if matches!(adopted, Err(ArchiveError::Corrupt { .. })) {
-            // A corrupt object occupies this name, so the next round must use new names.
+        if matches!(adopted, Err(ArchiveError::Corrupt { .. } | ArchiveError::Cold { .. })) {
+            // An unreadable object occupies this name, so the next round must use new names.
             self.archive.change(seen.shard, Manifest::raise_series)?;
         }
         adopted

@@ -16,7 +16,7 @@ use outrigger_wal::internals::disk::remove_all;
 
 use crate::archive::{Archive, ObjectRef, name_hash};
 use crate::cluster_manifest::RestorePoint;
-use crate::error::{ArchiveError, Result};
+use crate::error::{ArchiveError, COLD, Result};
 use crate::inventory::{Inventory, ShardPlan};
 use crate::listing::{ColdSearch, Listing};
 use crate::log_reader::for_each_block;
@@ -112,6 +112,7 @@ pub(crate) fn check(
                 archive,
                 progress,
                 trusted,
+                is_cold_lost: matches!(depth, Depth::Existence { .. }),
                 read,
                 found: &mut found,
                 indexes: BTreeMap::new(),
@@ -172,6 +173,9 @@ struct ShardCheck<'a> {
     progress: &'a mut dyn FnMut(u64),
     /// The objects that count as sound without being read, if their size is right.
     trusted: Listing,
+    /// Whether an object in cold storage is a finding, so that a new snapshot replaces what needs it.
+    /// A full verification fails instead: a restore must not settle for an older state because of it.
+    is_cold_lost: bool,
     read: &'a mut BTreeSet<u64>,
     found: &'a mut Findings,
     /// Whether the snapshot with each index is sound. Snapshots may share one.
@@ -189,6 +193,9 @@ impl ShardCheck<'_> {
             Err(finding @ ArchiveError::Corrupt { .. }) => {
                 self.found.insert(name.to_owned(), finding);
                 Ok(None)
+            }
+            Err(ArchiveError::Cold { object }) if self.is_cold_lost => {
+                self.record(name, Err(ArchiveError::corrupt(&object, COLD)))
             }
             Err(error) => Err(error),
         }

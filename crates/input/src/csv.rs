@@ -117,6 +117,11 @@ impl<'a> Reader<'a> {
             return Err(refuse(HAS_NUL.to_owned()));
         }
 
+        if header.fields.len() > 1 && header.iter().skip(1).all(|name| name.starts_with(' ')) {
+            let cause = "has a space after each comma, which would be part of the names and values";
+            return Err(refuse(format!("{cause}; remove those spaces in all lines")));
+        }
+
         let mut seen = HashSet::new();
         for (index, name) in header.iter().enumerate() {
             // R and pandas write their row numbers as a first column without a name.
@@ -164,11 +169,19 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The row is malformed, or the file cannot be read.
     pub fn read(&mut self, row: &mut Row) -> Result<bool, Error> {
-        if !self.read_fields(row)? {
-            return Ok(false);
+        let expected = self.columns.len();
+        loop {
+            if !self.read_fields(row)? {
+                return Ok(false);
+            }
+
+            let is_spaces =
+                row.fields.len() == 1 && !row.is_quoted(0) && row.text.trim().is_empty();
+            if expected == 1 || !is_spaces {
+                break;
+            }
         }
 
-        let expected = self.columns.len();
         let found = row.fields.len();
         if found != expected {
             let (fault, advice) = if found < expected {
@@ -420,6 +433,8 @@ mod tests {
         for (text, expected) in [
             (&b"\n\n"[..], "line 3: is empty"),
             (b"k\0,\0v\0", "line 1: has NUL bytes"),
+            (b"k, v\n", "line 1: has a space after each comma"),
+            (b"k,v\n \t\n1\n", "line 3: column 2"),
             (b"k,v,\n", "line 1: column 3 has no name"),
             (b"\"k\";\"v\"\n", "with commas as separators"),
             (b"k,v\r1,2\r\r3\r", "line 4: column 2 (\"v\") is missing"),

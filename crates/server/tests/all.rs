@@ -26,6 +26,7 @@ mod init_plan;
 mod lost_contents;
 mod min_in_sync;
 mod object_stores;
+mod ordinary_input;
 mod other_users;
 mod reasons;
 mod reboots_and_rollbacks;

@@ -83,7 +83,9 @@ impl Attempt<'_> {
     async fn fetch(&self, name: &str, max_bytes: u64) -> Result<Option<(Bytes, Version)>> {
         let found = match self.store.get(&name.into()).await {
             Err(Error::NotFound { .. }) => return Ok(None),
-            Err(error) if is_cold(&error) => return Err(ArchiveError::cold(name)),
+            Err(error) if is_cold(&error) => {
+                return Err(ArchiveError::Cold { object: name.to_owned() });
+            }
             found => found.map_err(unavailable)?,
         };
         let version =
@@ -109,7 +111,7 @@ impl Attempt<'_> {
     /// Asks for one byte of an object. Its metadata would be served from cold storage too.
     async fn is_cold(&self, name: &str) -> Result<bool> {
         match self.store.get_range(&name.into(), 0..1).await {
-            Ok(_) | Err(Error::NotFound { .. }) => Ok(false),
+            Ok(_) | Err(Error::NotFound { .. } | Error::NotModified { .. }) => Ok(false),
             Err(error) if is_cold(&error) => Ok(true),
             Err(error) => Err(unavailable(error)),
         }
@@ -314,7 +316,7 @@ impl Objects for Backend {
             let reads = names.iter().map(async |(name, limit)| {
                 match attempt.fetch(name, *limit).await {
                     // An object in cold storage says nothing about the others.
-                    Err(cold @ ArchiveError::Corrupt { .. }) => Ok(Err(cold)),
+                    Err(cold @ ArchiveError::Cold { .. }) => Ok(Err(cold)),
                     found => Ok(Ok(found?.map(|(bytes, _)| bytes))),
                 }
             });

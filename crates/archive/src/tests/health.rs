@@ -78,6 +78,9 @@ fn the_frequent_check_notices_cold_storage_and_the_return_from_it() {
     let is_cold = health.losses.iter().any(|loss| loss.to_string().contains("cold storage"));
     assert!(is_cold, "{:?}", health.losses);
 
+    let verified = verify(&site.archive, &mut |_| {});
+    assert!(matches!(verified, Err(ArchiveError::Cold { .. })));
+
     site.bucket.cold.lock().clear();
     assert_eq!(losses(&site), 0);
 }

@@ -102,7 +102,7 @@ impl Objects for Bucket {
             return Err(ArchiveError::Unavailable("denied".to_owned()));
         }
         if !self.find_cold(&[name])?.is_empty() {
-            return Err(ArchiveError::cold(name));
+            return Err(ArchiveError::Cold { object: name.to_owned() });
         }
         Ok(self.objects.lock().get(name).map(|bytes| (bytes.clone(), version(bytes))))
     }

@@ -89,7 +89,7 @@ impl Group {
         node: &str,
         request: &Request,
     ) -> Result<T> {
-        // The PG* variables of the environment are meant for PostgreSQL, so they are left out.
+        // The PG* variables and `~/.postgresql` are meant for PostgreSQL, so they are left out.
         let conninfo = self.conninfo(&[node.to_owned()])?;
         let endpoint = Endpoint::parse_in(&conninfo, Environment::new())?.remove(0);
         let mut client = Client::connect(&endpoint, Purpose::Sql).await.map_err(|error| {

@@ -77,13 +77,16 @@ impl Endpoint {
     /// Returns the servers of a connection string, of which there is at least one.
     pub(crate) fn parse(text: &str) -> Result<Vec<Self>> {
         // `env::vars` would panic on a variable that is not UTF-8.
+        let home = env::home_dir().map(|home| ("HOME".into(), home.into_os_string()));
         let environment = env::vars_os()
+            .chain(home)
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
         Self::parse_in(text, environment)
     }
 
-    /// As [`Self::parse`], with defaults from `settings` instead of this process's environment.
+    /// As [`Self::parse`], with defaults from `settings` instead of this process's environment and
+    /// home directory.
     pub(crate) fn parse_in(text: &str, mut settings: Environment) -> Result<Vec<Self>> {
         let config = parse_config(text.trim(), &mut settings)?;
         let password = config.get_password().map(str::from_utf8).transpose()?;
@@ -184,7 +187,7 @@ impl Endpoint {
             return Some(path.into());
         }
 
-        let default = env::home_dir()?.join(in_home);
+        let default = Path::new(self.settings.get("HOME")?).join(in_home);
         default.exists().then_some(default)
     }
 
