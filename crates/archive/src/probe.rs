@@ -37,7 +37,8 @@ impl Archive {
             return Err(ArchiveError::Config(cause.to_owned()));
         }
 
-        // A request that was repeated may have changed the version, so the refusal alone is no proof.
+        // A request that was repeated may have changed the version, so the refusal alone is no
+        // proof.
         if !replace(unchanged, has_version)?
             && self.objects.read(unchanged)?.is_some_and(|(_, found)| found == version)
         {

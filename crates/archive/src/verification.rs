@@ -173,8 +173,9 @@ struct ShardCheck<'a> {
     progress: &'a mut dyn FnMut(u64),
     /// The objects that count as sound without being read, if their size is right.
     trusted: Listing,
-    /// Whether an object in cold storage is a finding, so that a new snapshot replaces what needs it.
-    /// A full verification fails instead: a restore must not settle for an older state because of it.
+    /// Whether an object in cold storage is a finding, so that a new snapshot replaces what needs
+    /// it. A full verification fails instead: a restore must not settle for an older state because
+    /// of it.
     is_cold_lost: bool,
     read: &'a mut BTreeSet<u64>,
     found: &'a mut Findings,

@@ -1,8 +1,8 @@
 //! The parsers of what people write: addresses, paths, durations, log levels and files.
 //!
-//! Each kind of value has one parser, which files, options, variables and `NodeConfig` share. It runs
-//! where the value is read, so that a mistake shows at once and not at the first failover. Most
-//! kinds are a [`Format`], and [`table!`] defines the keys of a file in terms of those.
+//! Each kind of value has one parser, which files, options, variables and `NodeConfig` share. It
+//! runs where the value is read, so that a mistake shows at once and not at the first failover.
+//! Most kinds are a [`Format`], and [`table!`] defines the keys of a file in terms of those.
 //!
 //! This crate is internal to Outrigger, and any release may change it.
 #![forbid(unsafe_code)]

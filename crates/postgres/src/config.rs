@@ -1,4 +1,5 @@
-//! The file of a node. The reference of its keys in docs/operating/settings.md is generated from here.
+//! The file of a node. The reference of its keys in docs/operating/settings.md is generated from
+//! here.
 
 use std::path::{Path, PathBuf};
 

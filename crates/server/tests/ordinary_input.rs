@@ -56,8 +56,17 @@ fn what_scan_prints_loads_back_as_the_same_rows() {
 }
 
 #[test]
+fn cert_changes_nothing_unless_all_of_its_names_are_valid() {
+    let hosts = Hosts::new(1, 1, "");
+    hosts.ask("cert tls --host db1").ok();
+    for options in ["tls --host 'db1 '", "tls --revoke host-db9", "other"] {
+        hosts.shell(&format!("outrigger cert {options} --revoke host-db1")).error(2);
+    }
+    hosts.shell("test ! -e other && ! grep revoked tls/authority/signed").ok();
+}
+
+#[test]
 #[ignore = "slow"]
-#[expect(clippy::print_stdout, reason = "a test that cannot run says so")]
 fn as_process_1_the_agent_reaps_orphans() {
     let namespace = ["--pid", "--fork", "--kill-child"];
     let probe = Command::new("unshare").args(namespace).arg("true").stderr(Stdio::null()).status();

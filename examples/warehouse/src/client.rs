@@ -70,6 +70,10 @@ impl Warehouse {
     /// statement uses the rows of a table that differs between the contents, or it would break the
     /// distribution of a table.
     pub async fn execute(&self, id: &str, sql: &str) -> Result<(), Error> {
+        if sql.trim().is_empty() {
+            return Err("the statement is empty".into());
+        }
+
         let schemas = self.schemas().await?;
         if let Some(part) = part_that_uses_rows(sql) {
             check_equal(&schemas, &part)?;

@@ -1,7 +1,8 @@
 //! The distribution key of a table, and the statements that would break it.
 //!
-//! The first load records the key as an index that holds no rows. SQLite therefore keeps it through a
-//! renaming of the table or the column, refuses to drop the column, and forgets it with the table.
+//! The first load records the key as an index that holds no rows. SQLite therefore keeps it through
+//! a renaming of the table or the column, refuses to drop the column, and forgets it with the
+//! table.
 //!
 //! Nothing here parses SQL. A statement is rehearsed in a local SQLite, which has a content's schema
 //! and no rows, and reports the tables and columns that the statement and its triggers write.
@@ -14,6 +15,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, OptionalExtension, Params};
 
 use crate::Error;
+use crate::column::Column;
 use crate::schema::Schema;
 use crate::table::quote;
 
@@ -35,6 +37,7 @@ enum Write {
     Insert { table: String, is_by_trigger: bool },
     Update { table: String, column: String },
     CreateTable,
+    DropKey { table: String },
 }
 
 /// A content's schema in a local SQLite.
@@ -56,10 +59,13 @@ impl EmptyCopy {
         Ok(copy)
     }
 
-    /// Returns the name and the declared type of each column.
-    pub(crate) fn columns(&self, table: &str) -> Result<Vec<(String, String)>, Error> {
-        let mut select = self.0.prepare("SELECT name, type FROM pragma_table_info(?)")?;
-        let columns = select.query_map([table], |row| row.try_into())?;
+    pub(crate) fn columns(&self, table: &str) -> Result<Vec<Column>, Error> {
+        // For NULL in an `INTEGER PRIMARY KEY`, each content would make up a number of its own.
+        let select = "SELECT name, type, NOT (`notnull` OR pk) FROM pragma_table_info(?)";
+        let mut select = self.0.prepare(select)?;
+        let columns = select.query_map([table], |row| {
+            Ok(Column::new(row.get(0)?, &row.get::<_, String>(1)?, row.get(2)?))
+        })?;
         Ok(columns.collect::<Result<_, _>>()?)
     }
 
@@ -150,7 +156,7 @@ impl EmptyCopy {
         self.0.authorizer(Some(move |context: AuthContext<'_>| {
             let write = match context.action {
                 // These could touch the files of this machine.
-                AuthAction::Attach { .. } | AuthAction::Pragma { .. } => {
+                AuthAction::Attach { .. } | AuthAction::Pragma { pragma_value: Some(_), .. } => {
                     return Authorization::Ignore;
                 }
                 AuthAction::Insert { table_name } if !table_name.starts_with("sqlite_") => {
@@ -161,6 +167,11 @@ impl EmptyCopy {
                     Write::Update { table: table_name.to_owned(), column: column_name.to_owned() }
                 }
                 AuthAction::CreateTable { .. } => Write::CreateTable,
+                AuthAction::DropIndex { index_name, table_name }
+                    if index_name.starts_with(KEY_INDEX_PREFIX) =>
+                {
+                    Write::DropKey { table: table_name.to_owned() }
+                }
                 _ => return Authorization::Allow,
             };
             noted.lock().push(write);
@@ -204,6 +215,10 @@ impl EmptyCopy {
                         )
                         .into());
                     }
+                }
+                Write::DropKey { table } => {
+                    let advice = "to use another key, load the rows into a new table";
+                    return Err(format!("that index records the key of {table:?}; {advice}").into());
                 }
                 Write::CreateTable => {}
             }

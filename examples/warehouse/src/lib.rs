@@ -11,6 +11,7 @@ mod server;
 mod session;
 
 mod client;
+mod column;
 mod connection;
 mod demo;
 mod distribution;

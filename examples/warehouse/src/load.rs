@@ -37,8 +37,8 @@ impl Warehouse {
         Ok(())
     }
 
-    /// Inserts each row of a CSV file into the content that the hash of its column `key` selects, and
-    /// calls `progress` after each chunk, also one that has failed. A second call with the same
+    /// Inserts each row of a CSV file into the content that the hash of its column `key` selects,
+    /// and calls `progress` after each chunk, also one that has failed. A second call with the same
     /// arguments adds only what is missing. The first load of a table records its key.
     ///
     /// # Errors
@@ -171,8 +171,8 @@ impl Warehouse {
     }
 }
 
-/// Returns the request that inserts a batch. The contents store its hash, so the request for the same
-/// rows must stay the same.
+/// Returns the request that inserts a batch. The contents store its hash, so the request for the
+/// same rows must stay the same.
 fn insert_request(table: &str, columns: &[String], batch: &[Vec<Value>]) -> Value {
     let field = |index: usize| {
         if batch.iter().any(|row| row[index].is_array()) {

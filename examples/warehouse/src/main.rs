@@ -147,7 +147,8 @@ async fn execute(sql: &str, write: Write) -> Result<ExitCode, Error> {
     let executed = tokio::select! {
         biased;
         Ok(()) = tokio::signal::ctrl_c() => {
-            print_error(format_args!("interrupted; with --id {id}, contents that have committed are skipped"));
+            let advice = format!("with --id {id}, contents that have committed are skipped");
+            print_error(format_args!("interrupted; {advice}"));
             return Ok(ExitCode::from(130));
         }
         executed = warehouse.execute(&id, sql) => executed,

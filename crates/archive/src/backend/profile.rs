@@ -1,8 +1,8 @@
 //! The files in which the AWS tools keep their profiles.
 //!
 //! The AWS CLI reads them with Python's `configparser`, and this follows its rules. A line that is
-//! not understood is refused, because skipping it could send an archive to another endpoint. No error
-//! quotes a line, which may hold a secret.
+//! not understood is refused, because skipping it could send an archive to another endpoint. No
+//! error quotes a line, which may hold a secret.
 
 use std::collections::BTreeMap;
 use std::path::Path;

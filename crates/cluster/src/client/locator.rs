@@ -202,7 +202,8 @@ impl Locator {
     /// files change. That of a client or a reader suffices.
     ///
     /// # Errors
-    /// No address is given or one is invalid, the certificate cannot be used, or the thread cannot be started.
+    /// No address is given or one is invalid, the certificate cannot be used, or the thread cannot
+    /// be started.
     pub fn new(
         coordinators: impl IntoIterator<Item = impl ToString>,
         tls: Option<&Path>,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use outrigger_input::{parse_name, variable};
+use outrigger_input::{parse_name, parse_path, variable};
 use outrigger_net::Names;
 
 use super::config::{TlsConfig, TlsKeys};
@@ -21,12 +21,15 @@ pub struct TlsArguments {
     secret_file: Option<PathBuf>,
     /// PEM file with the authority of ordinary certificates
     #[arg(long, value_name = "FILE", global = true)]
+    #[arg(value_parser = parse_path)]
     tls_authority: Option<PathBuf>,
     /// PEM file with an ordinary certificate and its intermediates
     #[arg(long, value_name = "FILE", global = true)]
+    #[arg(value_parser = parse_path)]
     tls_certificate: Option<PathBuf>,
     /// PEM file with the key of that certificate
     #[arg(long, value_name = "FILE", global = true)]
+    #[arg(value_parser = parse_path)]
     tls_key: Option<PathBuf>,
     /// DNS names, IP addresses or URIs in the certificates of the nodes
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', global = true)]

@@ -51,6 +51,19 @@ impl Subject {
         format!("{kind}-{name}")
     }
 
+    /// Checks its name.
+    pub fn check(&self) -> Result<(), Error> {
+        let (_, name) = self.kind_and_name();
+        if !is_valid_name(name) {
+            return Err(Error::path(
+                name,
+                "is not a valid certificate name",
+                "use up to 64 letters, digits, dots, dashes and underscores",
+            ));
+        }
+        Ok(())
+    }
+
     fn kind_and_name(&self) -> (&'static str, &str) {
         match self {
             Self::Host(name) => ("host", name),
@@ -89,6 +102,12 @@ impl CertificateAuthority {
         Ok(Self { dir: dir.to_owned(), signer })
     }
 
+    /// Returns whether an authority in `dir` has issued a certificate to the subject that has this
+    /// directory. It creates no authority.
+    pub fn has_issued(dir: &Path, directory: &str) -> Result<bool, Error> {
+        Ok(issued(dir)?.iter().any(|line| line.split(' ').nth(1) == Some(directory)))
+    }
+
     /// Issues a certificate, and returns the directory that has it. Earlier certificates of the
     /// subject remain valid until they expire or are revoked.
     ///
@@ -96,13 +115,7 @@ impl CertificateAuthority {
     /// The name is invalid, or a file cannot be written.
     pub fn sign(&self, subject: &Subject, days: u32) -> Result<PathBuf, Error> {
         let (kind, name) = subject.kind_and_name();
-        if !is_valid_name(name) {
-            return Err(Error::path(
-                name,
-                "is not a valid certificate name",
-                "use up to 64 letters, digits, dots, dashes and underscores",
-            ));
-        }
+        subject.check()?;
 
         let directory = self.dir.join(subject.directory());
         let usage = if kind == "host" { CertificateUse::Host } else { CertificateUse::Client };
@@ -112,7 +125,7 @@ impl CertificateAuthority {
 
         // ORDER: the list is written before the certificate. A certificate that is not in the list
         // could not be revoked.
-        let mut lines = self.issued()?;
+        let mut lines = issued(&self.dir)?;
         lines.push(format!("{} {}", signed.serial, subject.directory()));
         self.write_issued(&lines)?;
         make_private_dir(&directory)?;
@@ -128,7 +141,7 @@ impl CertificateAuthority {
     /// Revokes all certificates of a subject, and updates the revocation list in every directory.
     /// Returns false if there were none.
     pub fn revoke(&self, directory: &str) -> Result<bool, Error> {
-        let mut lines = self.issued()?;
+        let mut lines = issued(&self.dir)?;
         let mut found = false;
         for line in &mut lines {
             if line.split(' ').nth(1) == Some(directory) {
@@ -154,15 +167,6 @@ impl CertificateAuthority {
             }
         }
         Ok(found)
-    }
-
-    fn issued(&self) -> Result<Vec<String>, Error> {
-        let path = self.dir.join(CA_DIR).join(ISSUED_FILE);
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(text.lines().map(str::to_owned).collect()),
-            Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(cause) => Err(Error::file("cannot be read", &path, cause)),
-        }
     }
 
     fn write_issued(&self, lines: &[String]) -> Result<(), Error> {
@@ -193,6 +197,15 @@ impl CertificateAuthority {
         };
         let list = params.signed_by(&self.signer.issuer).and_then(|list| list.pem());
         list.map_err(|error| ca_error(&self.dir, error.to_string()))
+    }
+}
+
+fn issued(dir: &Path) -> Result<Vec<String>, Error> {
+    let path = dir.join(CA_DIR).join(ISSUED_FILE);
+    match fs::read_to_string(&path) {
+        Ok(text) => Ok(text.lines().map(str::to_owned).collect()),
+        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(cause) => Err(Error::file("cannot be read", &path, cause)),
     }
 }
 

@@ -111,8 +111,9 @@ enum Verdict {
 }
 
 fn run_on_runtime(arguments: Arguments) -> Result<Verdict> {
-    // Process 1 of a container must reap all orphans, such as those of `archive_command`. So it only
-    // does that, and runs the command as its child. The container's runtime decides when to kill both.
+    // Process 1 of a container must reap all orphans, such as those of `archive_command`. So it
+    // only does that, and runs the command as its child. The container's runtime decides when to
+    // kill both.
     pid1::Pid1Settings::new().timeout(Duration::MAX).launch().context("cannot run as process 1")?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

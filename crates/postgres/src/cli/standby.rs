@@ -19,8 +19,8 @@ const DELAYS: [&str; 3] =
 const MARK: &str = "application_name=outrigger_take_over";
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Ends the sessions that the replay waits for: those that hold the lock which it wants, or for another
-/// conflict, those with a snapshot.
+/// Ends the sessions that the replay waits for: those that hold the lock which it wants, or for
+/// another conflict, those with a snapshot.
 const END_CONFLICTING_SESSIONS: &str = "
     select pg_terminate_backend(session.pid)
     from pg_stat_activity replay, pg_stat_activity session
@@ -106,8 +106,8 @@ impl Standby {
 
     pub(super) async fn check_obstacles(&mut self, slot: &str) -> Result<()> {
         match Inspection::of(&mut self.client, slot).await?.obstacle(None) {
-            // `take-over` resumes the replay, and a standby that receives all log from its own source
-            // does not need `ALTER SYSTEM`.
+            // `take-over` resumes the replay, and a standby that receives all log from its own
+            // source does not need `ALTER SYSTEM`.
             None | Some(Obstacle::Paused | Obstacle::Refused(Refusal::AlterSystemOff)) => Ok(()),
             Some(obstacle) => bail!(obstacle),
         }
@@ -143,7 +143,8 @@ impl Standby {
     /// Returns whether the standby has logged in to a node after [`Self::follow`].
     pub(super) async fn follows_group(&mut self) -> Result<bool> {
         let query = format!(
-            "select pid from pg_stat_wal_receiver where conninfo ~ '{MARK}' and status <> 'connecting'"
+            "select pid from pg_stat_wal_receiver
+             where conninfo ~ '{MARK}' and status <> 'connecting'"
         );
         Ok(!self.client.query(&query).await?.is_empty())
     }
@@ -208,7 +209,8 @@ impl Standby {
         .await
     }
 
-    /// Ends a pause that an administrator has asked for. Ending PostgreSQL's own would stop the server.
+    /// Ends a pause that an administrator has asked for. Ending PostgreSQL's own would stop the
+    /// server.
     pub(super) async fn resume_replay(&mut self) -> Result<()> {
         within(self.client.timeout, async {
             loop {

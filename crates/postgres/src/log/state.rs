@@ -35,8 +35,8 @@ pub(crate) enum Command {
     /// Opens a session, if the state is still `seen`. `tail` is the digest of the server's bytes in
     /// [`super::Scanner::tail`], unless it has removed them.
     Connect { seen: Receipt, server: Arc<Server>, tail: Option<Digest> },
-    /// As [`Self::AppendByMagic`], but reads the flags of every page as PostgreSQL 18 does. Stored logs
-    /// have this command, and so has a group with a node that does not know version 3.
+    /// As [`Self::AppendByMagic`], but reads the flags of every page as PostgreSQL 18 does. Stored
+    /// logs have this command, and so has a group with a node that does not know version 3.
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
     CommitGuarantee { seen: Revision, guarantee: CommitGuarantee, flushed: u64 },

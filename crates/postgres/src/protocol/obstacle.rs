@@ -61,8 +61,8 @@ impl Replay {
             _ => return Ok(Self::Running),
         }
 
-        // An administrator's pause lies between two records. PostgreSQL's lies inside the record that
-        // raises the limit, after `xlog_redo` has moved the minimum recovery point to its end.
+        // An administrator's pause lies between two records. PostgreSQL's lies inside the record
+        // that raises the limit, after `xlog_redo` has moved the minimum recovery point to its end.
         // ORDER: the positions are read after the state, so that they no longer move.
         let query =
             "select min_recovery_end_lsn > pg_last_wal_replay_lsn() from pg_control_recovery()";
@@ -110,8 +110,8 @@ impl Inspection {
         })
     }
 
-    /// Returns the most serious obstacle of a standby. With its `primary`, a lower limit shows before
-    /// the replay has reached the record that raises it.
+    /// Returns the most serious obstacle of a standby. With its `primary`, a lower limit shows
+    /// before the replay has reached the record that raises it.
     pub(crate) fn obstacle(&self, primary: Option<&Self>) -> Option<Obstacle> {
         let needed = primary.map_or(self.limits, |primary| primary.limits);
         let lower = (0..LIMITS.len()).find(|index| self.limits[*index] < needed[*index]);

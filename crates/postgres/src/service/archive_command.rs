@@ -55,9 +55,9 @@ pub(super) async fn run(
         anyhow!("archive_command {what}: {}", cause(&printed))
     };
 
-    // pgBackRest takes a relative path only from inside PostgreSQL's own directory. But the shell would
-    // split or run a part of some absolute ones, and quotes would clash with those of the command. The
-    // names below `data_dir` are ours, and need none.
+    // pgBackRest takes a relative path only from inside PostgreSQL's own directory. But the shell
+    // would split or run a part of some absolute ones, and quotes would clash with those of the
+    // command. The names below `data_dir` are ours, and need none.
     let mut shell = Command::new("/bin/sh");
     let mut path = dir.join(name);
     if !is_one_word(&path) {

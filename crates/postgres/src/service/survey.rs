@@ -19,8 +19,8 @@ const SETTINGS: &str = "
     from pg_settings
     where name = 'synchronous_commit'";
 
-/// From PostgreSQL 19 on, a receiver has a row while it connects. Only a member of `pg_read_all_stats`
-/// sees its status.
+/// From PostgreSQL 19 on, a receiver has a row while it connects. Only a member of
+/// `pg_read_all_stats` sees its status.
 const REPLAY: &str = "
     select pg_last_wal_replay_lsn(),
            (select pid from pg_stat_wal_receiver where status is distinct from 'connecting'),
@@ -30,7 +30,8 @@ const REPLAY: &str = "
 const SLOT_LIMITS: &str = "
     select name || ' is ' || current_setting(name)
     from pg_settings
-    where name in ('max_slot_wal_keep_size', 'idle_replication_slot_timeout') and setting <> boot_val";
+    where name in ('max_slot_wal_keep_size', 'idle_replication_slot_timeout')
+      and setting <> boot_val";
 
 /// The value of `wal_keep_size`, and whether Patroni is connected.
 const MANAGEMENT: &str = "

@@ -21,8 +21,7 @@ use outrigger_cluster::internals::{
     AgentRequest, Dbid, ForcedRecoveryOptions, Host, InstanceInventory, ProcessState,
     ask_coordinator,
 };
-use outrigger_input::parse_absolute;
-use outrigger_input::parse_name;
+use outrigger_input::{parse_absolute, parse_name};
 use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
@@ -39,20 +38,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Args)]
 pub(super) struct ActivateStandby {
     /// Address of the standby [default: the standby that the agents report]
-    #[arg(long, value_name = "HOST:PORT", conflicts_with = "lost", value_parser = super::context::parse_addresses)]
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "lost")]
+    #[arg(value_parser = super::context::parse_addresses)]
     standby: Option<String>,
     /// Force a recovery without these hosts, which must be off; the list may be empty
-    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', num_args = 0..=1, value_parser = parse_name::<String>)]
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', num_args = 0..=1)]
     lost: Option<Vec<String>>,
     /// Ignore the logs of these replicas, such as one that has replicated from a copied machine
-    #[arg(long, value_name = "DBID[,DBID]", value_delimiter = ',', requires = "lost", value_parser = parse_name::<u16>)]
+    #[arg(long, value_name = "DBID[,DBID]", value_delimiter = ',', requires = "lost")]
+    #[arg(value_parser = parse_name::<u16>)]
     exclude: Vec<u16>,
     /// Let replicas that are known to be out of sync become primaries; the commits that they lack
     /// are lost
     #[arg(long, requires = "lost")]
     accept_data_loss: bool,
     /// Let these contents (shards) start empty if they have no replica left
-    #[arg(long, value_name = "N[,N]", value_delimiter = ',', requires = "lost", value_parser = parse_name::<u16>)]
+    #[arg(long, value_name = "N[,N]", value_delimiter = ',', requires = "lost")]
+    #[arg(value_parser = parse_name::<u16>)]
     begin_empty: Vec<u16>,
     /// Host of the new coordinator [default: that of the coordinator or the standby, else any]
     #[arg(long, value_name = "HOST", requires = "lost")]
@@ -74,7 +76,7 @@ impl ActivateStandby {
         // `--lost ""` names no host, like `--lost` alone.
         let options = ForcedRecoveryOptions::default()
             .with_agents(agents)
-            .with_lost(lost.into_iter().filter(|host| !host.is_empty()).collect())
+            .with_lost(lost.iter().filter_map(|host| parse_name(host).ok()).collect())
             .with_excluded(self.exclude.into_iter().map(Dbid).collect())
             .with_host(self.host)
             .with_data_dir(self.data_dir)

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, value_parser};
 use outrigger_cluster::internals::ClusterConfig;
-use outrigger_input::parse_path;
-use outrigger_input::read_config;
+use outrigger_input::{parse_path, read_config};
 use outrigger_node::Subject;
 use outrigger_node::internals::CertificateAuthority;
 use serde_json::json;
@@ -23,6 +22,7 @@ pub(super) struct Cert {
     dir: PathBuf,
     /// Create a certificate for every host in this cluster file
     #[arg(long, value_name = "FILE")]
+    #[arg(value_parser = parse_path)]
     cluster: Option<PathBuf>,
     /// Create a certificate for a host, its agent and its instances; can be repeated, like
     /// --operator and --client
@@ -58,6 +58,17 @@ pub(super) struct Cert {
 impl Cert {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let subjects = self.subjects()?;
+        for subject in &subjects {
+            subject.check()?;
+        }
+        for party in &self.revoke {
+            if !CertificateAuthority::has_issued(&self.dir, party)? {
+                let cause = format!("has no certificate from an authority in {:?}", self.dir);
+                let advice = "give the name of its directory, such as host-NAME or client-NAME";
+                return Err(Error::path(party, cause, advice));
+            }
+        }
+
         let revocations = self.revoke.iter().map(|party| format!("revoke {party}"));
         let signatures = subjects.iter().map(|subject| format!("sign {}", subject.directory()));
         let steps: Vec<_> = revocations.chain(signatures).collect();
@@ -98,13 +109,7 @@ impl Cert {
     }
 
     fn revoke(&self, authority: &CertificateAuthority, party: &str) -> Result<(), Error> {
-        if !authority.revoke(party)? {
-            return Err(Error::path(
-                party,
-                "has no certificate from this authority",
-                "give the name of its directory, such as host-NAME or client-NAME",
-            ));
-        }
+        authority.revoke(party)?;
 
         let text = format!(
             "revoked: {party}. Copy revoked.pem into the certificate directory of every host; it \

@@ -20,11 +20,9 @@ use outrigger_cluster::Locator;
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::CATALOG;
 use outrigger_cluster::internals::{ClusterConfig, Host};
-use outrigger_input::Address;
-use outrigger_input::parse_path;
-use outrigger_input::unless_empty;
 use outrigger_input::{
-    AddressList, ConfigFile, FileError, ValueError, read_config, read_text, variable,
+    Address, AddressList, ConfigFile, FileError, ValueError, parse_path, read_config, read_text,
+    unless_empty, variable,
 };
 use outrigger_node::internals::build_runtime;
 use outrigger_wal::internals::disk::{replace, write_private};
@@ -50,6 +48,7 @@ const COLUMNS: &[Label] =
 pub struct ClusterOptions {
     /// Cluster file or saved context [default: `OUTRIGGER_CLUSTER`, or the current context]
     #[arg(long, value_name = "FILE|CONTEXT", global = true)]
+    #[arg(value_parser = parse_path)]
     cluster: Option<PathBuf>,
     /// Directory with your certificate [default: that of the context, or no encryption]
     #[arg(long, value_name = "DIR", global = true, value_parser = parse_path)]
@@ -59,7 +58,8 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "HOST:PORT,...", global = true, value_parser = parse_addresses)]
     coordinator: Option<String>,
     /// Use these agents when no coordinator answers
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', global = true, value_parser = Address::parse_remote)]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', global = true)]
+    #[arg(value_parser = Address::parse_remote)]
     agent: Vec<String>,
 }
 

@@ -10,6 +10,7 @@ use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterSpec, ClusterState, Outcome, Task};
 use outrigger_cluster::internals::placement::{HostSpec, Layout, Mirroring, Role, expand};
 use outrigger_cluster::internals::{Dbid, DesiredState, Instance};
+use outrigger_input::parse_path;
 
 use super::admin_client::AdminClient;
 use super::confirm::Confirm;
@@ -30,6 +31,7 @@ const NO_DATA_MOVES: &str =
 pub(super) struct Expand {
     /// Cluster file that also lists the new hosts
     #[arg(value_name = "FILE.toml")]
+    #[arg(value_parser = parse_path)]
     file: PathBuf,
     /// Spread the mirrors of each new host over the other new hosts; without this they are placed
     /// as `mirroring` in the file says

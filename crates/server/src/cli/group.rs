@@ -7,8 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use outrigger_input::Address;
-use outrigger_input::unless_empty;
+use outrigger_input::{Address, unless_empty};
 use outrigger_node::internals::{GroupState, TlsArguments, build_runtime};
 use outrigger_node::{Certificates, MemberKind, NewGeneration, ProcessKind};
 
@@ -21,8 +20,10 @@ use crate::{Error, Verdict};
 #[derive(Debug, Args)]
 pub(super) struct Group {
     /// Addresses of one or more nodes; the others are found through them
-    #[arg(long, value_name = "HOST:PORT,...", env = unless_empty("OUTRIGGER_PEERS"), value_delimiter = ',')]
-    #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003", value_parser = Address::parse_remote)]
+    #[arg(long, value_name = "HOST:PORT,...", env = unless_empty("OUTRIGGER_PEERS"))]
+    #[arg(value_delimiter = ',')]
+    #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
+    #[arg(value_parser = Address::parse_remote)]
     peers: Vec<String>,
     #[arg(from_global)]
     tls: Option<PathBuf>,
@@ -66,7 +67,8 @@ enum Verb {
     /// Go on without a majority that is lost for good: the most up-to-date survivor takes over
     ForcePrimary {
         /// The nodes that are off, and stay off
-        #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = Address::parse_remote)]
+        #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+        #[arg(value_parser = Address::parse_remote)]
         lost: Vec<String>,
         /// Confirm that the lost nodes are off, and give up the writes that only they have
         /// acknowledged

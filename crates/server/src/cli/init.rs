@@ -13,6 +13,7 @@ use clap::Args;
 use outrigger_archive::{Location, Target};
 use outrigger_cluster::internals::placement::{Layout, failure_impact};
 use outrigger_cluster::internals::{ClusterConfig, RestoreRequest};
+use outrigger_input::parse_path;
 use outrigger_node::internals::build_runtime;
 
 use super::admin_client::Caller;
@@ -28,6 +29,7 @@ use crate::{Error, Verdict};
 pub(super) struct Init {
     /// Cluster file (TOML)
     #[arg(value_name = "FILE")]
+    #[arg(value_parser = parse_path)]
     file: PathBuf,
     /// Show the plan and create nothing
     #[arg(long)]

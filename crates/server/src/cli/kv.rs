@@ -9,7 +9,7 @@ use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use outrigger_cluster::internals::Signals;
-use outrigger_input::Address;
+use outrigger_input::{Address, parse_path};
 use outrigger_kv::internals::{Answer, MAX_ROWS, Request, row_to_json};
 use outrigger_kv::{Change, Client, ClientError, ClientOptions, Page, ReadConsistency, Route};
 use outrigger_node::internals::build_runtime;
@@ -98,12 +98,14 @@ enum Verb {
     },
     /// Print the number of rows
     Count,
-    /// Store the rows of `kv scan` or `backup export`, or each row of a CSV file as JSON under its key
+    /// Store the rows of `kv scan` or `backup export`, or each row of a CSV file as JSON under its
+    /// key
     ///
     /// Rows with the same key are stored in the order of the file. Exit code 1 if a row could not
     /// be stored, was left out or is in doubt. If a line is malformed, nothing is stored.
     Load {
         /// An export, or a CSV file whose first line names the columns
+        #[arg(value_parser = parse_path)]
         file: PathBuf,
         /// Column that holds the key in a CSV file [default: `key`, unless the file is an export]
         #[arg(long, value_name = "COLUMN")]
@@ -122,6 +124,7 @@ enum Verb {
         /// Record each committed row in this file: a JSON object with content, epoch, lsn, end,
         /// key, value_crc32
         #[arg(long, value_name = "FILE")]
+        #[arg(value_parser = parse_path)]
         ack_log: Option<PathBuf>,
     },
     /// Serve rows over HTTP to the applications of this host, and follow failovers for them

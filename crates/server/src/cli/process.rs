@@ -13,7 +13,7 @@ use outrigger_cluster::internals::{
     RebuildArgs, SegmentCommand, StartArgs, Stop, is_child_of_agent, run_agent, run_coordinator,
     run_restore, run_segment,
 };
-use outrigger_input::read_config;
+use outrigger_input::{parse_path, read_config};
 use outrigger_kv::internals as kv;
 use outrigger_node::internals::OpenStore;
 use outrigger_replica::StoreError;
@@ -33,6 +33,7 @@ const SHUT_DOWN: &str = "the process was shut down cleanly";
 pub(super) struct Agent {
     /// Configuration file (TOML)
     #[arg(long, value_name = "FILE")]
+    #[arg(value_parser = parse_path)]
     config: PathBuf,
     /// Kill this agent and its instances when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use outrigger_input::parse_path;
 
 use crate::{Error, Verdict, inspect};
 
@@ -16,6 +17,7 @@ pub(super) enum Store {
     /// part of the log is not known to be committed. Exit code 1 if the log is damaged.
     Dump {
         /// Data directory of an instance that is not running, or one that was set aside in it
+        #[arg(value_parser = parse_path)]
         data_dir: PathBuf,
         /// Leave out the log that is not known to be committed; it may hold acknowledged writes
         #[arg(long)]

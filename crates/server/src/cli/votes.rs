@@ -23,10 +23,12 @@ pub(super) const COLUMNS: &[Label] = &[("Host", "host"), ("Vote", "vote")];
 #[derive(Debug, Args)]
 pub(super) struct Votes {
     /// Give each of these hosts a vote, which it keeps even while it is down
-    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', value_parser = parse_name::<String>)]
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(value_parser = parse_name::<String>)]
     give: Vec<String>,
     /// Take the votes away from these hosts, until --give returns them
-    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', value_parser = parse_name::<String>)]
+    #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(value_parser = parse_name::<String>)]
     take: Vec<String>,
     #[command(flatten)]
     dry_run: DryRun,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use outrigger_input::parse_path;
 use outrigger_wal::Lsn;
 
 use crate::inspect::{self, DumpOptions};
@@ -17,6 +18,7 @@ pub(super) enum Wal {
     /// data in base64. LSNs are plain integers.
     Dump {
         /// A data directory, or the directory wal/ of one
+        #[arg(value_parser = parse_path)]
         dir: PathBuf,
         /// Start with the block that holds this LSN, given as 4096 or 0/1000 (hexadecimal)
         #[arg(long, value_name = "LSN")]
@@ -34,6 +36,7 @@ pub(super) enum Wal {
     /// Check every stored byte of a log; exit code 1 if it is not sound
     Verify {
         /// A data directory, or the directory wal/ of one
+        #[arg(value_parser = parse_path)]
         dir: PathBuf,
         /// Print one JSON object
         #[arg(long)]
@@ -47,9 +50,11 @@ pub(super) enum Wal {
     /// runs records are missing, or the runs do not belong together.
     Salvage {
         /// A data directory, or the directory wal/ of one
+        #[arg(value_parser = parse_path)]
         dir: PathBuf,
         /// Write the records to this file, which must not exist yet
         #[arg(long, value_name = "FILE")]
+        #[arg(value_parser = parse_path)]
         out: Option<PathBuf>,
         /// Print one JSON object
         #[arg(long)]

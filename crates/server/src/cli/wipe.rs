@@ -8,6 +8,7 @@ use clap::Args;
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, ArchiveSettings, Host, ProcessState,
 };
+use outrigger_input::parse_path;
 
 use super::admin_client::AdminClient;
 use super::confirm::Confirm;
@@ -20,6 +21,7 @@ use crate::{Error, Verdict};
 pub(super) struct Wipe {
     /// Cluster file that lists the hosts
     #[arg(value_name = "FILE.toml")]
+    #[arg(value_parser = parse_path)]
     file: PathBuf,
     #[command(flatten)]
     confirm: Confirm,

@@ -56,6 +56,7 @@ pub(crate) struct Demo {
     disaster: bool,
     /// CSV file with rows to load [default: a built-in list of airports]
     #[arg(long, value_name = "FILE", requires = "key")]
+    #[arg(value_parser = parse_path)]
     input: Option<PathBuf>,
     /// Column that holds the key
     #[arg(long, value_name = "COLUMN", requires = "input")]

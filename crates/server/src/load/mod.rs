@@ -70,7 +70,11 @@ pub(crate) async fn load_file(
     let result = loop {
         tokio::select! {
             result = &mut loading => break result,
-            _ = flush_ticks.tick() => acks.flush()?,
+            _ = flush_ticks.tick() => {
+                if let Err(error) = acks.flush() {
+                    break Err(error);
+                }
+            }
             _ = signals.next() => control.set(LoadControl::Stop),
         }
     };
@@ -78,8 +82,10 @@ pub(crate) async fn load_file(
     // Acknowledged rows belong in the ack log even if the load failed.
     let flushed = acks.flush();
     acks.progress.finish_and_clear();
-    let result = result?;
-    flushed?;
+    let result = result.and_then(|result| flushed.map(|()| result)).inspect_err(|_| {
+        let committed = acks.progress.position();
+        output::print_error(format_args!("at least {committed} of {} rows are stored", input.rows));
+    })?;
 
     print_summary(&input, &result, began.elapsed(), options.json)?;
     if control.get() == LoadControl::Stop {

@@ -70,14 +70,17 @@ async fn an_id_completes_its_own_load_and_is_refused_for_other_rows() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn keys_that_sqlite_takes_for_equal_are_in_the_same_content() {
-    // This type converts what looks like a number, and a load lets text into it too.
-    let (_cluster, warehouse) = prepare(&["CREATE TABLE t (k STRING COLLATE NOCASE)"]).await;
-    let spellings = ["#", "#.0", "00#", " +#e0", "key#", "KEY#"];
-    for spelling in spellings {
-        let csv = file("k", 100, |k| spelling.replace('#', &k.to_string()));
-        load(&warehouse, spelling, "t", &csv).await.unwrap();
+    let tables = ["CREATE TABLE numbers (k INTEGER)", "CREATE TABLE names (k TEXT COLLATE NOCASE)"];
+    let (_cluster, warehouse) = prepare(&tables).await;
+    for (table, spellings) in
+        [("numbers", &["#", "#.0", "00#", " +#e0"][..]), ("names", &["key#", "KEY#"])]
+    {
+        for spelling in spellings {
+            let csv = file("k", 100, |k| spelling.replace('#', &k.to_string()));
+            load(&warehouse, spelling, table, &csv).await.unwrap();
+        }
+        assert_eq!(count(&warehouse, &format!("(SELECT DISTINCT k FROM {table})")).await, 100);
     }
-    assert_eq!(count(&warehouse, "(SELECT DISTINCT k FROM t)").await, 200);
 }
 
 #[tokio::test]
@@ -264,6 +267,7 @@ async fn a_table_keeps_its_key_and_what_would_break_it_is_refused() {
         "CREATE UNIQUE INDEX early ON old (v)",
         "UPDATE t SET v = upper(v)",
         "CREATE VIRTUAL TABLE search USING fts5(v)",
+        "CREATE VIRTUAL TABLE boxes USING rtree(id, low, high)",
         "INSERT INTO search SELECT v FROM t",
     ] {
         execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
@@ -285,6 +289,7 @@ async fn a_table_keeps_its_key_and_what_would_break_it_is_refused() {
         ("UPDATE t SET rowid = rowid + 100", "is the distribution key"),
         ("CREATE UNIQUE INDEX by_v ON t (v)", "lacks the distribution key"),
         ("CREATE UNIQUE INDEX by_k ON swapped (k)", "no distribution key"),
+        ("DROP INDEX warehouse_key_copied", "records the key"),
         ("ALTER TABLE copied DROP COLUMN k", "committed on no content"),
     ] {
         let error = execute(sql).await.expect_err(sql).to_string();
@@ -302,4 +307,28 @@ async fn a_table_keeps_its_key_and_what_would_break_it_is_refused() {
         assert!(error.contains(reason), "{table}: {error}");
     }
     assert_eq!(count(&warehouse, "t JOIN copied USING (k)").await, 100);
+}
+
+#[tokio::test]
+async fn a_field_that_sqlite_would_change_or_misread_is_refused() {
+    let (_cluster, warehouse) = prepare(&[
+        "CREATE TABLE t (k INTEGER PRIMARY KEY, n INT, id UUID, price DECIMAL, is_paid BOOLEAN)",
+        "CREATE TABLE copied AS SELECT * FROM t",
+    ])
+    .await;
+    for (table, csv) in [
+        ("t", "k,n\n,1\n"),
+        ("t", "k,n\n1,1.5\n"),
+        ("t", "k,n\n1,inf\n"),
+        ("t", "k,id\n1,00501\n"),
+        ("t", "k,id\n1,12345678123456781234567812345678\n"),
+        ("t", "k,is_paid\n1,maybe\n"),
+        ("copied", "k,price\n1,NA\n"),
+    ] {
+        let error = load(&warehouse, csv, table, csv).await.expect_err(csv).to_string();
+        assert!(error.starts_with("line 2: column"), "{error}");
+    }
+
+    load(&warehouse, "valid", "t", "k,id,is_paid\n1,501,t\n2,a-1,FALSE\n").await.unwrap();
+    assert_eq!(count(&warehouse, "t WHERE is_paid AND id = '501'").await, 1);
 }

@@ -97,11 +97,13 @@ pub struct NodeArgs {
     min_in_sync: Option<u8>,
     /// The directory with the certificate of this host, as `outrigger cert` makes it
     #[arg(long, value_name = "DIR")]
+    #[arg(value_parser = parse_path)]
     tls: Option<PathBuf>,
     #[command(flatten)]
     other_tls: TlsArguments,
     /// Names in the ordinary certificates that may administer the group
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name::<String>)]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(value_parser = parse_name::<String>)]
     tls_operators: Option<Vec<String>>,
     /// Admit other users and hosts without certificates
     #[arg(long, conflicts_with = "tls")]

@@ -16,7 +16,7 @@ use outrigger_cluster::internals::placement::{
     InstanceLocation, Layout, MirrorMove, Role, move_mirrors,
 };
 use outrigger_cluster::internals::{Dbid, Instance};
-use outrigger_input::shell_word;
+use outrigger_input::{parse_path, shell_word};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::move_file::{MoveRequest, parse};
@@ -47,6 +47,7 @@ const MOVES: &[Label] = &[
 pub(in crate::cli) struct MoveMirrors {
     /// File with one move per line: `CONTENT|HOST|PORT|DATADIR`; ` #` begins a comment
     #[arg(short = 'i', long = "input", value_name = "FILE")]
+    #[arg(value_parser = parse_path)]
     input: PathBuf,
     #[command(flatten)]
     follow: Follow,

@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterState, RecoverMode, Task};
-use outrigger_input::parse_name;
+use outrigger_input::{parse_name, parse_path};
 
 use self::plan::Plan;
 use super::admin_client::AdminClient;
@@ -62,16 +62,19 @@ pub(super) struct Recover {
     rebalance: bool,
     /// Rebuild the failed instances on these hosts; failed hosts are assigned in the order of their
     /// names
-    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',', value_parser = parse_name::<String>)]
+    #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',')]
+    #[arg(value_parser = parse_name::<String>)]
     #[arg(conflicts_with_all = ["full", "input"])]
     onto: Vec<String>,
     /// File with the instances to recover, one per line: `[I|F|][HOST|]ADDRESS|PORT|DATADIR`,
     /// optionally followed by the new place
     #[arg(short = 'i', long = "input", value_name = "FILE")]
     #[arg(conflicts_with_all = ["full", "shard"])]
+    #[arg(value_parser = parse_path)]
     input: Option<PathBuf>,
     /// List the failed instances in a file for -i, and change nothing
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "input")]
+    #[arg(value_parser = parse_path)]
     output: Option<PathBuf>,
     /// Limit each rebuild to this many bytes per second, 32k to 1024M (k: 1024, M: 1024 x 1024)
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
