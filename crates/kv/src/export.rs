@@ -24,7 +24,10 @@ pub fn to_export_line(key: &[u8], value: &[u8]) -> String {
     let is_special = |character: char| character.is_control() || character == '\u{FEFF}';
     let plain = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.contains(is_special));
     let line = plain(key).zip(plain(value)).map(|(key, value)| format!("{key}\t{value}"));
-    line.filter(|line| !is_header_line(line)).unwrap_or_else(|| row_to_json(key, value).to_string())
+
+    // A spreadsheet writes a bare tab for an empty row.
+    let is_ambiguous = |line: &str| line == "\t" || is_header_line(line);
+    line.filter(|line| !is_ambiguous(line)).unwrap_or_else(|| row_to_json(key, value).to_string())
 }
 
 /// Returns whether a line could be the header of a table with tabs, rather than a row.

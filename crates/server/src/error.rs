@@ -121,6 +121,16 @@ pub enum Error {
     /// No coordinator serves; the text says why, and what to do.
     #[error("no coordinator: {0}")]
     NoCoordinator(String),
+    /// A load has failed after some of its rows were committed.
+    #[error("{error} (at least {stored} of {rows} rows are stored)")]
+    AfterStoring {
+        /// Why the load has failed.
+        error: Box<Self>,
+        /// The number of rows that are known to be committed.
+        stored: u64,
+        /// The number of rows in the file.
+        rows: u64,
+    },
     /// A command achieved only a part of what was requested.
     #[error("{0}")]
     Partial(String),

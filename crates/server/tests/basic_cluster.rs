@@ -123,6 +123,7 @@ fn a_failed_load_still_records_every_acknowledged_row() {
     bad.write_all(b"no second field\n").unwrap();
     let error = load.finish().error(2);
     assert!(error.contains("line 152: column 2"), "{error}");
+    assert!(error.contains("at least 150 of 150 rows are stored"), "{error}");
 
     // Every row before the bad line is committed, and so is in the acknowledgement log.
     assert_eq!(std::fs::read_to_string(&acks).unwrap().lines().count(), 150);

@@ -87,6 +87,11 @@ impl ExportRows {
                  put an empty line before a row whose key is `key`",
             );
         }
+        if text == "\t" {
+            return Err(
+                "has nothing but a tab, like an empty row of a spreadsheet; remove the line",
+            );
+        }
         if text.contains('\r') {
             return Err("has a carriage return; save the file with LF or CRLF as its line ends");
         }

@@ -82,9 +82,10 @@ pub(crate) async fn load_file(
     // Acknowledged rows belong in the ack log even if the load failed.
     let flushed = acks.flush();
     acks.progress.finish_and_clear();
-    let result = result.and_then(|result| flushed.map(|()| result)).inspect_err(|_| {
-        let committed = acks.progress.position();
-        output::print_error(format_args!("at least {committed} of {} rows are stored", input.rows));
+    let result = result.and_then(|result| flushed.map(|()| result));
+    let result = result.map_err(|error| match acks.progress.position() {
+        0 => error,
+        stored => Error::AfterStoring { error: Box::new(error), stored, rows: input.rows },
     })?;
 
     print_summary(&input, &result, began.elapsed(), options.json)?;

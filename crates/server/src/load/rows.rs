@@ -273,6 +273,12 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_row_of_a_spreadsheet_is_not_stored_under_the_empty_key() {
+        let error = open(b"a\t1\n\t\nb\t2\n", None).unwrap_err();
+        assert!(error.to_string().contains("line 2: has nothing but a tab"), "{error}");
+    }
+
+    #[test]
     fn an_export_may_come_from_windows() {
         let text = "\u{FEFF}a\t1\r\n\r\nb\t2\r\n";
         let utf16: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
