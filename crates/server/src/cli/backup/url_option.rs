@@ -23,8 +23,8 @@ impl TypedValueParser for UrlOption {
         let text = StringValueParser::new().parse_ref(command, option, value)?;
         ArchiveUrl::parse(&text).map_err(|cause| {
             let option = option.map(ToString::to_string).unwrap_or_default();
-            let message = format!("invalid value for '{option}': {cause}");
-            command.clone().error(ErrorKind::ValueValidation, message)
+            let message = format!("invalid value for '{option}': {cause}\n");
+            clap::Error::raw(ErrorKind::ValueValidation, message)
         })
     }
 }
