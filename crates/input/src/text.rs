@@ -17,7 +17,7 @@ pub fn decoded<R: Read>(file: R) -> impl Read + use<R> {
     DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file)
 }
 
-/// Reads a text file of up to 1 MiB.
+/// Reads a text file of up to 1 MiB. Its lines end with `\n`, whatever they end with in the file.
 ///
 /// # Errors
 /// The file cannot be read, is larger, or is no text. The error quotes none of it, because it may
@@ -35,6 +35,9 @@ pub fn read_text(path: &Path) -> Result<String, FileError> {
         let line = line_at(error.as_bytes(), error.utf8_error().valid_up_to());
         FileError::invalid(path, Some(line), "is not UTF-8; save the file as text in that encoding")
     })?;
+
+    // With bare carriage returns, a comment in the first line would hide the whole file.
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     if let Some(offset) = text.find('\0') {
         return Err(FileError::invalid(path, Some(line_at(text.as_bytes(), offset)), HAS_NUL));
     }
@@ -68,8 +71,13 @@ mod tests {
             units().flat_map(u16::to_le_bytes).collect(),
             units().flat_map(u16::to_be_bytes).collect(),
         ] {
-            assert_eq!(read(&bytes).unwrap(), "é\r\n");
+            assert_eq!(read(&bytes).unwrap(), "é\n");
         }
+    }
+
+    #[test]
+    fn every_kind_of_line_end_gives_the_same_lines() {
+        assert_eq!(read(b"# a\rb\r\nc\n\r").unwrap(), "# a\nb\nc\n\n");
     }
 
     #[test]

@@ -34,10 +34,8 @@ pub(super) fn read<T>(path: &Path, parse: fn(&str) -> Result<T, LineError>) -> R
 
 /// Returns the lines that hold a request, with their numbers.
 pub(super) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    // A file with only carriage returns that begins with a comment would otherwise ask for nothing.
-    let line_end = if text.contains('\n') { '\n' } else { '\r' };
     (1..)
-        .zip(text.split(line_end).map(str::trim))
+        .zip(text.lines().map(str::trim))
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
