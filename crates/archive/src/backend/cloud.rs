@@ -40,7 +40,7 @@ pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
                 }
             }
             let builder = builder.with_config("timeout".parse()?, TIMEOUT);
-            let builder = builder.with_http_connector(http::Connector);
+            let builder = builder.with_http_connector(http::Connector { adds_md5: scheme == "gs" });
             Box::new(builder.with_url(url).with_retry(retry).build()?)
         }};
     }

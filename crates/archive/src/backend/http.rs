@@ -1,32 +1,48 @@
-//! Watches the responses of an object store, of which `object_store` shows only the final result.
+//! Watches the responses of an object store, of which `object_store` shows only the final result, and
+//! adds the checksum that it omits.
 
 use async_trait::async_trait;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http_body_util::BodyExt;
+use md5::{Digest, Md5};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    ReqwestConnector,
 };
-use reqwest::StatusCode;
-use reqwest::header::RANGE;
+use reqwest::header::{HeaderValue, RANGE};
+use reqwest::{Method, StatusCode};
 
 use super::{PROGRESS, REWRITE_PAUSE};
 
 #[derive(Debug)]
-pub(super) struct Connector;
+pub(super) struct Connector {
+    /// Only for Google's store. The others sign their headers before a request gets here.
+    pub(super) adds_md5: bool,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Watched(ReqwestConnector::default().connect(options)?)))
+        let client = ReqwestConnector::default().connect(options)?;
+        Ok(HttpClient::new(Watched { client, adds_md5: self.adds_md5 }))
     }
 }
 
 #[derive(Debug)]
-struct Watched(HttpClient);
+struct Watched {
+    client: HttpClient,
+    adds_md5: bool,
+}
 
 #[async_trait]
 impl HttpService for Watched {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if self.adds_md5 && request.method() == Method::PUT {
+            add_md5(&mut request).await?;
+        }
+
         let wants_range = request.headers().contains_key(RANGE);
-        let mut response = self.0.execute(request).await?;
+        let mut response = self.client.execute(request).await?;
 
         if response.status().is_success() {
             // After many deletions in a bucket with versioning, a listing has pages without objects.
@@ -44,5 +60,33 @@ impl HttpService for Watched {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
         }
         Ok(response)
+    }
+}
+
+/// Lets the store refuse a body that was corrupted on its way (RFC 1864).
+async fn add_md5(request: &mut HttpRequest) -> Result<(), HttpError> {
+    let body = request.body().clone().collect().await?.to_bytes();
+    let checksum = HeaderValue::try_from(BASE64_STANDARD.encode(Md5::digest(body)))
+        .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
+    request.headers_mut().insert("content-md5", checksum);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use object_store::PutPayload;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_checksum_covers_all_pieces_of_a_body_and_leaves_them_in_place() {
+        let body = PutPayload::from_iter([Bytes::from("a"), Bytes::from("bc")]);
+        let mut request = HttpRequest::new(body.into());
+        add_md5(&mut request).await.unwrap();
+
+        // The digest of "abc" in RFC 1321.
+        assert_eq!(request.headers()["content-md5"], "kAFQmDzST7DWlj99KOF/cg==");
+        assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "abc");
     }
 }
