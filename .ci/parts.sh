@@ -115,7 +115,7 @@ have_packages() {
 
 # Installs what a fresh machine lacks. Rust itself comes with rustup.
 need_tools() {
-  command -v cargo >/dev/null || die "no cargo: install Rust 1.90 or newer with rustup"
+  command -v cargo >/dev/null || die "no cargo: install Rust 1.100 or newer with rustup"
   if ! command -v cc >/dev/null || ! command -v c++ >/dev/null; then
     command -v apt-get >/dev/null || die "no C and C++ compiler, and no apt-get to install one with"
     local sudo=

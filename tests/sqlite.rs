@@ -172,7 +172,7 @@ fn clients_of_sqlite_share_neither_rowids_nor_pragmas() {
     write(&mut second, "PRAGMA query_only = 1").unwrap();
     write(&mut second, "PRAGMA soft_heap_limit = 1").unwrap_err();
 
-    assert_eq!(first.transact(Connection::last_insert_rowid).unwrap(), 1);
+    assert_eq!(first.transact(|connection| connection.last_insert_rowid()).unwrap(), 1);
     write(&mut first, INSERT).unwrap();
     write(&mut second, INSERT).unwrap_err();
 }

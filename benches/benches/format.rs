@@ -3,7 +3,6 @@
 //!
 //! The compressed rows resemble a table of sensor data. The environment variable
 //! `OUTRIGGER_BENCH_LINES` can name a file whose lines are used instead.
-#![expect(missing_docs, reason = "criterion generates a public function")]
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use outrigger_wal::internals::format::{CompressingSealer, HEADER_BYTES, record_frame_bytes};

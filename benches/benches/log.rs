@@ -1,6 +1,5 @@
 //! Benchmarks of the log that do not depend on the device: appending and reading.
 #![expect(clippy::expect_used, reason = "a benchmark that cannot run should fail")]
-#![expect(missing_docs, reason = "criterion generates a public function")]
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use outrigger_wal::{Lsn, Wal, WalOptions};

@@ -21,7 +21,6 @@ use crate::output::{Verdict, print_error};
 use crate::signals::Interrupted;
 
 /// Runs the command line.
-#[must_use]
 pub fn main() -> ExitCode {
     // Both programs have a command `group`, and ours comes first.
     #[cfg(feature = "cluster")]

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use outrigger::store::{FileSource, FingerprintJob, Snapshot, StateStore, StoreError, StoreFile};
 use outrigger::wal::{Lsn, Record};
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use parking_lot::{FairMutex, FairMutexGuard, MappedFairMutexGuard, RwLock, RwLockWriteGuard};
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, ErrorCode};
@@ -43,7 +43,7 @@ pub(super) const INTERRUPT_STEPS: i32 = 10_000;
 pub(crate) struct Database {
     dir: PathBuf,
     file: File,
-    state: Mutex<State>,
+    state: FairMutex<State>,
     /// Queries share this lock, and whoever changes `db` excludes them. It is taken after `state`.
     queries: RwLock<()>,
     cancels_queries: Arc<AtomicBool>,
@@ -108,7 +108,7 @@ impl Database {
         Ok(Self {
             dir: dir.to_owned(),
             file: File::options().write(true).open(dir.join(DATABASE))?,
-            state: Mutex::default(),
+            state: FairMutex::default(),
             queries: RwLock::default(),
             cancels_queries: Arc::default(),
             applied: at.into(),
@@ -134,7 +134,7 @@ impl Database {
             None => drop(state),
         }
 
-        let connection = connect(&self.dir, mode)?;
+        let mut connection = connect(&self.dir, mode)?;
         connection.authorizer(Some(authorize))?;
         let is_cancelled = Arc::clone(&self.cancels_queries);
         let interrupts = move || is_cancelled.load(Ordering::Relaxed) || is_abandoned();
@@ -143,7 +143,7 @@ impl Database {
     }
 
     /// Locks the database for one transaction. Only a store from a primary's guard may be asked.
-    pub(super) fn writer(&self) -> Result<MappedMutexGuard<'_, Writer>, Error> {
+    pub(super) fn writer(&self) -> Result<MappedFairMutexGuard<'_, Writer>, Error> {
         let mut state = self.state.lock();
         let applied = self.applied();
         match &state.wal {
@@ -161,7 +161,8 @@ impl Database {
             },
             Wal::Primary(_) => {}
         }
-        MutexGuard::try_map(state, State::writer).map_err(|_| "the database has no writer".into())
+        FairMutexGuard::try_map(state, State::writer)
+            .map_err(|_| "the database has no writer".into())
     }
 
     fn replay(&self, state: &mut State, record: &[u8]) -> Result<(), Error> {

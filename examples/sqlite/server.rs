@@ -214,7 +214,7 @@ fn run(connection: &Connection, request: &str) -> Json {
     };
 
     let cause = error.downcast_ref().and_then(rusqlite::Error::sqlite_error);
-    match cause.map(|cause| cause.extended_code) {
+    match cause.map(|cause| cause.extended_code.get()) {
         Some(SQLITE_CONSTRAINT_COMMITHOOK) => {
             json!({"error": "rolled back, because the disk is full", "code": SQLITE_FULL})
         }
@@ -247,7 +247,7 @@ pub(crate) fn execute(
     let parameters = params_from_iter(parameters.iter().map(to_sql));
     let rows = statement.query_map(parameters, cells)?.collect::<Result<Json, _>>()?;
 
-    let columns = statement.column_names();
+    let columns: Vec<_> = statement.column_names().collect();
     Ok(if columns.is_empty() { json!({}) } else { json!({"columns": columns, "rows": rows}) })
 }
 

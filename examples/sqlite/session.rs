@@ -31,7 +31,10 @@ impl Session {
     /// or seen is committed. A transaction that it leaves open is rolled back.
     ///
     /// After an error the outcome is in doubt.
-    pub(crate) fn transact<T>(&mut self, work: impl FnOnce(&Connection) -> T) -> Result<T, Error> {
+    pub(crate) fn transact<T>(
+        &mut self,
+        work: impl FnOnce(&mut Connection) -> T,
+    ) -> Result<T, Error> {
         let (result, commit) = self.execute(work)?;
 
         // The next transactions run while this one waits, so that they share its sync.
@@ -46,7 +49,7 @@ impl Session {
     /// Like [`Self::transact`] without the wait, so nobody may learn the result yet.
     pub(crate) fn execute<T>(
         &mut self,
-        work: impl FnOnce(&Connection) -> T,
+        work: impl FnOnce(&mut Connection) -> T,
     ) -> Result<(T, Option<PendingCommit>), Error> {
         let database = self.guard.store()?;
         let mut writer = database.writer()?;
@@ -56,8 +59,8 @@ impl Session {
         };
         self.connection = Arc::downgrade(&connection);
 
-        let connection = connection.lock();
-        let result = work(&connection);
+        let mut connection = connection.lock();
+        let result = work(&mut connection);
 
         // A change that can be neither logged nor undone disappears when the store is reopened.
         let commit = writer.finish(&connection, &self.guard);
@@ -122,7 +125,7 @@ impl Writer {
         // This closes the connections of the sessions that were dropped.
         self.sessions.retain(|connection| Arc::weak_count(connection) > 0);
 
-        let connection = connect(&self.dir, "mode=rw")?;
+        let mut connection = connect(&self.dir, "mode=rw")?;
         connection.authorizer(Some(authorize))?;
         let space = Arc::clone(&self.space);
         connection.commit_hook(Some(move || !space.suffices().unwrap_or(false)))?;

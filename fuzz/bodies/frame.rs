@@ -131,7 +131,9 @@ fn stated_body_bytes(kind: u8, meta: &[u8]) -> u32 {
     // The lengths follow the envelope, three LSNs and their own count.
     let pairs = meta.get(68 + 28..).unwrap_or_default();
     pairs
-        .chunks_exact(8)
+        .as_chunks::<8>()
+        .0
+        .iter()
         .map(|pair| u32::from_le_bytes([pair[4], pair[5], pair[6], pair[7]]))
         .fold(0, u32::wrapping_add)
 }

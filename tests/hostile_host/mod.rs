@@ -43,7 +43,6 @@ fn a_log_and_a_group_lose_nothing_in_a_hostile_process() {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the test's process reads this")]
 fn run(host: &Host) {
     let rounds = env::var("OUTRIGGER_FAULTS").map_or(3, |count| count.parse().unwrap());
     let log = Log::open(host);

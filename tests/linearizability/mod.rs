@@ -79,7 +79,6 @@ fn a_state_that_the_server_owns_is_linearizable_also_through_its_own_handle() {
     check_histories(Kind::External, &[&REBUILDS[..], &FAULTS].concat());
 }
 
-#[expect(clippy::print_stdout, reason = "the soak shows how many operations were checked")]
 fn check_histories(kind: Kind, schedule: &[(Fault, bool)]) {
     if let Ok(config) = env::var(NODE_CONFIG) {
         return server::serve(kind, serde_json::from_str(&config).unwrap()).unwrap();

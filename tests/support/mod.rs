@@ -145,7 +145,8 @@ pub(crate) fn unused_addresses() -> [String; NODES] {
 /// Returns the executable of an example, which Cargo builds beside the tests.
 pub(crate) fn example_path(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let path = test.parent().and_then(Path::parent).unwrap().join("examples").join(name);
-    assert!(path.exists(), "{} is missing: run `cargo build --example {name}`", path.display());
-    path
+    // How deep Cargo puts a test below the directory of its profile is not specified.
+    let mut candidates = test.ancestors().map(|dir| dir.join("examples").join(name));
+    let path = candidates.find(|path| path.is_file());
+    path.unwrap_or_else(|| panic!("the example is missing: run `cargo build --example {name}`"))
 }

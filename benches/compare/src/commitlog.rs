@@ -11,6 +11,9 @@ use spacetimedb_sats::buffer::BufWriter;
 
 use crate::engine::{AnyError, Engine, Purpose};
 
+/// The records of one commit of a bulk load, which share a header and a checksum.
+const BULK_BATCH: u64 = 256;
+
 #[derive(Clone)]
 struct Raw(Vec<u8>);
 
@@ -24,6 +27,8 @@ impl Encode for Raw {
 struct Group {
     appended: u64,
     durable: u64,
+    /// The records that no leader has taken yet, with their offsets.
+    waiting: Vec<(u64, Raw)>,
     has_leader: bool,
 }
 
@@ -35,7 +40,7 @@ struct Committed {
 
 pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
     let dir = CommitLogDir::from_path_unchecked(directory);
-    let log = Commitlog::open(dir, Options::default())?;
+    let log = Commitlog::open(dir, Options::default(), None)?;
     Ok(Box::new(Committed { log, group: Mutex::default(), led: Condvar::new() }))
 }
 
@@ -43,16 +48,13 @@ impl Committed {
     fn group(&self) -> MutexGuard<'_, Group> {
         self.group.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn append(&self, record: &[u8]) -> Result<(), AnyError> {
-        self.log.append_maybe_flush(Raw(record.to_vec())).map_err(|error| error.to_string().into())
-    }
 }
 
 impl Engine for Committed {
     fn append_durable(&self, _: usize, record: &[u8]) -> Result<(), AnyError> {
         let mut group = self.group();
-        self.append(record)?;
+        let offset = group.appended;
+        group.waiting.push((offset, Raw(record.to_vec())));
         group.appended += 1;
 
         let mine = group.appended;
@@ -64,7 +66,9 @@ impl Engine for Committed {
 
             group.has_leader = true;
             let covered = group.appended;
+            let waiting = std::mem::take(&mut group.waiting);
             drop(group);
+            self.log.commit(waiting)?;
             self.log.flush_and_sync()?;
             group = self.group();
             group.durable = covered;
@@ -76,8 +80,12 @@ impl Engine for Committed {
     }
 
     fn bulk(&self, record: &[u8], times: u64) -> Result<(), AnyError> {
-        for _ in 0..times {
-            self.append(record)?;
+        let mut group = self.group();
+        let end = group.appended + times;
+        while group.appended < end {
+            let offsets = group.appended..end.min(group.appended + BULK_BATCH);
+            group.appended = offsets.end;
+            self.log.commit(offsets.map(|offset| (offset, Raw(record.to_vec()))))?;
         }
         self.log.flush_and_sync()?;
         Ok(())

@@ -5,6 +5,9 @@
 //! each range of the log or of a file only once. Writers observe the same limits, so that they
 //! never archive anything that a restore would reject.
 
+use std::fmt::Display;
+
+use postcard::from_bytes_exact;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -40,7 +43,7 @@ pub(crate) trait Migrated: Sized {
 
 /// Encodes a document of at most `max_bytes`.
 pub(crate) fn encode(value: &impl Serialize, max_bytes: usize) -> Result<Vec<u8>> {
-    let plain = postcard::to_stdvec(value).map_err(ArchiveError::local)?;
+    let plain = postcard::to_vec(value).map_err(ArchiveError::local)?;
     if plain.len() > max_bytes {
         return Err(ArchiveError::Local(format!(
             "a manifest or an index of the archive would exceed {} MiB; keep a shorter history \
@@ -68,7 +71,7 @@ pub(crate) fn compress(plain: &[u8]) -> Result<Vec<u8>> {
 /// Decodes a manifest with its revision.
 pub(crate) fn decode_manifest<T: Checked>(name: &str, payload: &[u8]) -> Result<(u64, T)> {
     let plain = decompress(name, payload, MAX_MANIFEST_BYTES)?;
-    let (revision, manifest) = match (parse_exactly(&plain), T::decode_earlier(&plain)) {
+    let (revision, manifest) = match (from_bytes_exact(&plain), T::decode_earlier(&plain)) {
         (Ok(decoded), None) | (Err(_), Some(decoded)) => decoded,
         (Ok(_), Some(_)) => return Err(unknown_format(name, "fits the layouts of two releases")),
         (Err(error), None) => return Err(undecodable(name, &error)),
@@ -87,7 +90,7 @@ pub(crate) fn decode_index<T: DeserializeOwned>(name: &str, payload: &[u8]) -> R
             format!("has too many entries: {entries}, and the limit is {MAX_INDEX_ENTRIES}");
         return Err(ArchiveError::corrupt(name, cause));
     }
-    parse_exactly(&plain).map_err(|error| undecodable(name, &error))
+    from_bytes_exact(&plain).map_err(|error| undecodable(name, &error))
 }
 
 fn decompress(name: &str, payload: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
@@ -98,18 +101,9 @@ fn decompress(name: &str, payload: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
     })
 }
 
-/// Decodes a value that takes all of the bytes. Postcard would ignore the rest, and so accept the
-/// beginning of another layout.
-pub(crate) fn parse_exactly<T: DeserializeOwned>(plain: &[u8]) -> postcard::Result<T> {
-    match postcard::take_from_bytes(plain)? {
-        (value, []) => Ok(value),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
-    }
-}
-
 /// The envelope's checksum was right, so these are the bytes that were written. If they counted as
 /// corrupt, a writer would replace them.
-fn undecodable(name: &str, error: &postcard::Error) -> ArchiveError {
+fn undecodable(name: &str, error: &impl Display) -> ArchiveError {
     unknown_format(name, &format!("is intact, but this release cannot decode it ({error})"))
 }
 

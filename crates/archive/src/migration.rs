@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clock::Uptime;
 use crate::cluster_manifest::{ClusterManifest, Layout, Period};
-use crate::document::{Migrated, parse_exactly};
+use crate::document::Migrated;
 use crate::manifest::Manifest;
 use crate::target::Time;
 use crate::timeline::Position;
@@ -37,7 +37,7 @@ impl Migrated for Manifest {
         if rest.first() == Some(&0) {
             return None;
         }
-        parse_exactly(&[plain.strip_suffix(rest)?, &[SOME], rest].concat()).ok()
+        postcard::from_bytes_exact(&[plain.strip_suffix(rest)?, &[SOME], rest].concat()).ok()
     }
 }
 
@@ -45,7 +45,7 @@ impl Migrated for ClusterManifest {
     /// Decodes an early manifest of a cluster, which ended before `uncut_shards`.
     fn decode_earlier(plain: &[u8]) -> Option<(u64, Self)> {
         let (revision, mut manifest): (u64, Self) =
-            parse_exactly(&[plain, &[EMPTY_SET]].concat()).ok()?;
+            postcard::from_bytes_exact(&[plain, &[EMPTY_SET]].concat()).ok()?;
 
         // The expansion of an embedder's cluster began no new period, so the layout lacks the added
         // shards, and a restore would leave their data out. The last cut has them.

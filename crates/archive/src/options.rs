@@ -81,9 +81,9 @@ impl Default for ArchiveOptions {
     fn default() -> Self {
         Self {
             interval: Duration::from_secs(5),
-            keep: Duration::from_secs(14 * 86_400),
+            keep: Duration::from_hours(14 * 24),
             keep_snapshots: 2,
-            verify_interval: Duration::from_secs(7 * 86_400),
+            verify_interval: Duration::from_hours(7 * 24),
             object_bytes: 16 << 20,
             snapshot_bytes: 256 << 20,
             index_entries: 256,

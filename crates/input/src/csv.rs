@@ -402,7 +402,7 @@ mod tests {
             let end = ["\n", "\r\n", "\r"][rng.usize(..3)];
             let mut field = || {
                 let text = (0..rng.usize(..3)).map(|_| parts[rng.usize(..parts.len())]).collect();
-                Some::<String>(text).filter(|_| rng.u8(..4) > 0)
+                (rng.u8(..4) > 0).then_some::<String>(text)
             };
             let rows: Vec<Vec<_>> = (0..4).map(|_| (0..width).map(|_| field()).collect()).collect();
 

@@ -42,6 +42,12 @@ fn parse(text: &str) -> Result<Targets, ValueError> {
             None => filter.with_default(parse_level(directive).ok_or_else(invalid)?),
         };
     }
+
+    // On most machines, `lsm-tree` warns at every start that large filters may not fit its cache.
+    // It pins those of level 0, and partitions those of the deep levels, where the rows are.
+    if !text.contains("lsm_tree") && filter.default_level() > Some(LevelFilter::ERROR) {
+        filter = filter.with_target("lsm_tree::tree", LevelFilter::ERROR);
+    }
     Ok(filter)
 }
 

@@ -11,6 +11,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
+use postcard::{DecodeError, DeserializerError};
 use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -35,7 +36,9 @@ impl Codec {
     pub(crate) fn encode(self, value: &impl Serialize) -> Bytes {
         let mut bytes = Vec::with_capacity(128);
         bytes.push(self.version);
-        postcard::to_io(value, bytes).expect("a derived encoding never fails").into()
+        postcard::serialize_with_flavor(value, bytes)
+            .expect("a derived encoding never fails")
+            .into()
     }
 
     /// Decodes what [`Self::encode`] has returned. No input causes a panic.
@@ -45,14 +48,11 @@ impl Codec {
             return Err(CodecError::UnknownVersion { found, known: self.version });
         }
 
-        match postcard::take_from_bytes(encoded) {
-            Ok((value, [])) => Ok(value),
-            Ok(_) => Err(CodecError::Trailing),
-            Err(postcard::Error::DeserializeUnexpectedEnd) => Err(CodecError::Short),
-            Err(_) => {
-                Err(CodecError::Malformed { what: "a field is invalid or exceeds its limit" })
-            }
-        }
+        postcard::from_bytes_exact(encoded).map_err(|error| match error {
+            DeserializerError::TrailingBytes => CodecError::Trailing,
+            DeserializerError::Decode(DecodeError::Pop(_)) => CodecError::Short,
+            _ => CodecError::Malformed { what: "a field is invalid or exceeds its limit" },
+        })
     }
 }
 
@@ -116,9 +116,5 @@ pub(crate) fn truncated_option<S: Serializer>(
 }
 
 fn truncate(text: &str) -> &str {
-    let mut end = text.len().min(MAX_TEXT_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }

@@ -156,7 +156,7 @@ fn contents(store: &(impl Rows + StateStore)) -> Outcome<Bytes> {
 /// Returns the files of a tree with their names. Postcard stands in for the directory.
 fn write_tree() -> Outcome<Bytes> {
     let files = in_scratch(|dir| files_after_writes(&LsmStore::open(dir, LsmOptions::default())?))?;
-    Ok(postcard::to_stdvec(&files)?.into())
+    Ok(postcard::to_vec(&files)?.into())
 }
 
 fn read_tree(files: &Bytes) -> Outcome<Bytes> {

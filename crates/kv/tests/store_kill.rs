@@ -29,7 +29,7 @@ fn write_until_killed(dir: &Path) {
     let store = LsmStore::open(dir, options()).unwrap();
     let mut out = std::io::stdout().lock();
     let first = store.applied().0.saturating_sub(4096).div_ceil(1024);
-    for n in first.. {
+    for n in first..u64::MAX {
         store.apply(&[nth(n)]).unwrap();
         if n % 50 == 0 {
             writeln!(out, "checkpoint {}", store.checkpoint().unwrap().0).unwrap();

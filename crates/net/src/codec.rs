@@ -545,9 +545,5 @@ impl FieldWriter {
 /// Returns the longest beginning of a text with at most `max` bytes.
 #[must_use]
 pub fn truncated(text: &str, max: usize) -> &str {
-    let mut end = text.len().min(max);
-    while !text.is_char_boundary(end) {
-        end = end.saturating_sub(1);
-    }
-    text.get(..end).unwrap_or_default()
+    text.get(..text.floor_char_boundary(max)).unwrap_or_default()
 }

@@ -54,7 +54,7 @@ impl Limit {
             return None;
         }
         let add = |count| (count < self.max_count).then_some(count + 1);
-        self.count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.count.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Permit { limit: Arc::clone(self), bytes: 0 })
     }
 

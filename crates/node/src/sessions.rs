@@ -370,7 +370,7 @@ impl<T> Session<T> {
 impl<T: Serialize> Reply<T> {
     fn encode(&self) -> Bytes {
         // Results are numbers or bytes, which always have an encoding.
-        postcard::to_stdvec(&self.value).unwrap_or_default().into()
+        postcard::to_vec(&self.value).unwrap_or_default().into()
     }
 }
 

@@ -211,7 +211,7 @@ impl OnDiskStateMachine for Numbers {
     fn copy_to(&self, dir: &Path) -> Result<(), StoreError> {
         let mut rows = self.begin()?;
         rows.numbers.retain(|number| Some(*number) != self.1);
-        let copy = postcard::to_stdvec(&rows).map_err(StoreError::other)?;
+        let copy = postcard::to_vec(&rows).map_err(StoreError::other)?;
         std::fs::write(dir.join("rows"), copy).map_err(StoreError::other)
     }
 

@@ -273,7 +273,7 @@ impl OnDiskStateMachine for Store {
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>> {
         let state = self.state();
-        let mut bytes = postcard::to_stdvec(&state).map_err(StoreError::other)?;
+        let mut bytes = postcard::to_vec(&state).map_err(StoreError::other)?;
         bytes.extend(encode_waiting(&state).map_err(StoreError::other)?);
         Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(bytes))))
     }
@@ -398,8 +398,8 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> io::Result<File> {
 }
 
 fn write_state(path: &Path, committed: &Committed) -> io::Result<File> {
-    let encoded = postcard::to_stdvec(committed).map_err(io::Error::other)?;
-    let waiting = encode_waiting(&committed.state).map_err(io::Error::other)?;
+    let encoded = postcard::to_vec(committed).map_err(io::Error::other)?;
+    let waiting = encode_waiting(&committed.state)?;
     let version = if waiting.is_empty() { version::STATE_WITHOUT_WAITING } else { version::STATE };
 
     let mut bytes = [STATE_MAGIC, &version.to_le_bytes(), &encoded, &waiting].concat();
@@ -409,10 +409,10 @@ fn write_state(path: &Path, committed: &Committed) -> io::Result<File> {
 
 /// Returns no bytes for an empty [`Waiting`], so that the state file and the fingerprint equal those
 /// of a node that knows only version 1.
-fn encode_waiting(state: &State) -> postcard::Result<Vec<u8>> {
+fn encode_waiting(state: &State) -> io::Result<Vec<u8>> {
     match &state.log {
         Some(log) if *log.retention.waiting != Waiting::default() => {
-            postcard::to_stdvec(&log.retention.waiting)
+            postcard::to_vec(&log.retention.waiting).map_err(io::Error::other)
         }
         _ => Ok(Vec::new()),
     }

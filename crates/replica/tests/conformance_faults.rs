@@ -72,9 +72,8 @@ impl BrokenStore {
         let mut run = run.to_vec();
         match self.fault {
             Fault::SwapsNeighbours => {
-                for pair in run.chunks_exact_mut(2) {
-                    let (first, second) = pair.split_at_mut(1);
-                    std::mem::swap(&mut first[0].body, &mut second[0].body);
+                for [first, second] in run.as_chunks_mut().0 {
+                    std::mem::swap(&mut first.body, &mut second.body);
                 }
             }
             Fault::AppliesAgain => {

@@ -506,7 +506,7 @@ fn an_operator_may_remove_a_replica_that_is_not_in_sync() {
     let wrong = register.decide(ConfigVersion(6), &at_the_front, Initiator::Operator, Rules::all());
     assert_eq!(wrong, Err(Conflict::ReplicasChanged));
 
-    let primary = next(&current, |new| new.replicas.truncate(0));
+    let primary = next(&current, |new| new.replicas.clear());
     assert!(
         register.decide(ConfigVersion(6), &primary, Initiator::Operator, Rules::all()).is_err()
     );

@@ -37,7 +37,6 @@ pub use output::{announce, log_to_stderr, print_error, print_json, print_line};
 pub type Allocator = MiMalloc;
 
 /// Runs the command line.
-#[must_use]
 pub fn main() -> ExitCode {
     // Process 1 of a container gets no signal that it does not handle, and must reap all orphans. So
     // it only does that, and runs the command as its child. The runtime decides when to kill both.
@@ -59,7 +58,6 @@ pub fn is_server_command() -> bool {
 }
 
 /// Prints the error of a command, if there is one, and returns the exit code.
-#[must_use]
 pub fn report(result: Result<Verdict, Error>) -> ExitCode {
     output::finish_log();
     match result {

@@ -44,7 +44,7 @@ impl<C: RaftTypeConfig> LogStore<C> {
 
     /// Makes a change, which is visible at once but not durable yet.
     fn change(&self, change: Change<C>) -> io::Result<Range<Lsn>> {
-        let body = postcard::to_stdvec(&change).map_err(io::Error::other)?;
+        let body = postcard::to_vec(&change).map_err(io::Error::other)?;
 
         let mut state = self.state.lock();
         let range = self.wal.append(&body).map_err(io::Error::other)?;
@@ -225,5 +225,7 @@ impl<C: RaftTypeConfig> State<C> {
     }
 }
 
+#[cfg(test)]
+mod test_state;
 #[cfg(test)]
 mod tests;

@@ -4,9 +4,9 @@ use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::testing::{blank_ent, log_id};
 use openraft::{StorageError, Vote};
-use openraft_memstore::{MemStateMachine, TypeConfig, new_mem_store};
 use tempfile::TempDir;
 
+use super::test_state::{State, TypeConfig};
 use super::*;
 
 type Store = LogStore<TypeConfig>;
@@ -18,13 +18,11 @@ fn open(dir: &TempDir) -> Store {
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, Store, Arc<MemStateMachine>, TempDir> for Builder {
-    async fn build(
-        &self,
-    ) -> Result<(TempDir, Store, Arc<MemStateMachine>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, Store, State, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, Store, State), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir);
-        Ok((dir, store, new_mem_store().1))
+        Ok((dir, store, State::default()))
     }
 }
 

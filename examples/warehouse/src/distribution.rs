@@ -92,7 +92,7 @@ impl EmptyCopy {
 
     /// Fails if a load by `key` would break the distribution of this table, or of one that its
     /// triggers write.
-    pub(crate) fn check_load(&self, table: &str, key: &str) -> Result<(), Error> {
+    pub(crate) fn check_load(&mut self, table: &str, key: &str) -> Result<(), Error> {
         if let Some(recorded) = self.key(table)?
             && !recorded.eq_ignore_ascii_case(key)
         {
@@ -113,7 +113,7 @@ impl EmptyCopy {
     ///
     /// An error of the SQL itself is left to the contents. Some of them may have committed the
     /// statement already, and the others still have to.
-    pub(crate) fn rehearse(self, sql: &str) -> Result<Option<String>, Error> {
+    pub(crate) fn rehearse(mut self, sql: &str) -> Result<Option<String>, Error> {
         let tables_before = self.tables()?;
         let unsound_before = self.unsound_indexes()?;
 
@@ -150,7 +150,7 @@ impl EmptyCopy {
     }
 
     /// Runs a statement, and returns its writes and its outcome. One that does not compile has none.
-    fn observe(&self, sql: &str) -> Result<(Vec<Write>, rusqlite::Result<()>), Error> {
+    fn observe(&mut self, sql: &str) -> Result<(Vec<Write>, rusqlite::Result<()>), Error> {
         let writes = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&writes);
         self.0.authorizer(Some(move |context: AuthContext<'_>| {
@@ -178,15 +178,16 @@ impl EmptyCopy {
             Authorization::Allow
         }))?;
 
-        let prepared = self.0.prepare(sql);
+        let compiles = self.0.prepare(sql).is_ok();
         let writes = std::mem::take(&mut *writes.lock());
-        let Ok(mut statement) = prepared else {
+        if !compiles {
             self.0.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
             return Ok((Vec::new(), Ok(())));
-        };
+        }
 
         self.0.progress_handler(MAX_STEPS, Some(|| true))?;
-        let outcome = statement.raw_query().mapped(|_| Ok(())).collect();
+        let statement = self.0.prepare(sql);
+        let outcome = statement.and_then(|mut it| it.raw_query().mapped(|_| Ok(())).collect());
         self.0.progress_handler(0, None::<fn() -> bool>)?;
         self.0.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
         Ok((writes, outcome))

@@ -104,7 +104,7 @@ impl Warehouse {
         csv: impl Read + 'a,
     ) -> Result<Rows<'a>, Error> {
         check_equal(schemas, table)?;
-        let copy = EmptyCopy::of(&schemas[0])?;
+        let mut copy = EmptyCopy::of(&schemas[0])?;
         let columns = copy.columns(table)?;
         if columns.is_empty() {
             return Err(format!("there is no table {table:?}; create it with `execute`").into());

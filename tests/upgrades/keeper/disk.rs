@@ -19,7 +19,6 @@ const NODE: Table = Table::new("node");
 pub(crate) struct Disk(Database);
 
 impl Disk {
-    #[expect(clippy::expect_used, reason = "a read that fails must fail the test")]
     pub(crate) fn rows(&self) -> Rows {
         let text = |bytes| String::from_utf8(bytes).expect("rows are text");
         let pairs = self.pairs(ROWS).expect("the database is readable");

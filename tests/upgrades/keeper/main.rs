@@ -78,7 +78,6 @@ fn run() -> Result<(), Error> {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
 fn main() -> ExitCode {
     tracing_subscriber::fmt().with_ansi(false).with_writer(io::stderr).init();
     let Err(error) = run() else { return ExitCode::SUCCESS };

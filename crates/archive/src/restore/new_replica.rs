@@ -137,7 +137,7 @@ fn read_end(path: &Path) -> Result<Position> {
 }
 
 pub(crate) fn encode_end(end: &Position) -> Result<Bytes> {
-    Ok(COMPLETE_FORMAT.encode(0, &postcard::to_stdvec(end).map_err(ArchiveError::local)?))
+    Ok(COMPLETE_FORMAT.encode(0, &postcard::to_vec(end).map_err(ArchiveError::local)?))
 }
 
 pub(crate) fn decode_end(file: &Bytes) -> std::result::Result<Position, SlotError> {

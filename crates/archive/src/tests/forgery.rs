@@ -17,7 +17,7 @@ use crate::{restore, *};
 fn forgeries(payload: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
     let plain = zstd::decode_all(payload).unwrap();
     (0..plain.len()).flat_map(move |at| {
-        let largest = postcard::to_stdvec(&u64::MAX).unwrap();
+        let largest = postcard::to_vec(&u64::MAX).unwrap();
         [vec![plain[at] ^ 1], largest].map(|bytes| {
             zstd::bulk::compress(&[&plain[..at], &bytes, &plain[at + 1..]].concat(), 1).unwrap()
         })
@@ -110,7 +110,7 @@ fn a_small_object_cannot_expand_into_a_large_one() {
         offset: 0,
         object: ObjectRef::new(String::new(), b""),
     });
-    let plain = postcard::to_stdvec(&Vec::from_iter(chunks)).unwrap();
+    let plain = postcard::to_vec(&Vec::from_iter(chunks)).unwrap();
     let payload = zstd::bulk::compress(&plain, 1).unwrap();
     assert!(payload.len() < 2000);
 

@@ -23,13 +23,13 @@ fn put(site: &Site, name: &str, plain: &[u8]) {
 /// Returns a manifest with this uploader, and the bytes that early 0.1 wrote for it.
 fn early_manifest(site: &Site, uploader: u128) -> (Manifest, Vec<u8>) {
     let mut manifest = site.archive.manifest(0).unwrap();
-    manifest.uploader = Some(InstanceId(uploader)).filter(|_| uploader != 0);
+    manifest.uploader = (uploader != 0).then_some(InstanceId(uploader));
 
     let Manifest { cluster, shard, origin, series, uptime, interval, closed_at, swept, .. } =
         &manifest;
     let Manifest { wants_snapshot, pins, earlier, current, .. } = &manifest;
     let head = (7_u64, cluster, shard, origin, series, uptime, interval, closed_at, swept);
-    let early = postcard::to_stdvec(&(head, uploader, wants_snapshot, pins, earlier, current));
+    let early = postcard::to_vec(&(head, uploader, wants_snapshot, pins, earlier, current));
     (manifest, early.unwrap())
 }
 
@@ -42,7 +42,7 @@ fn both_layouts_of_a_manifest_give_its_uploader_even_if_that_looks_like_a_tag() 
     let site = Site::new();
     for uploader in [0, 1, 2, 127, 128, 257, u128::MAX] {
         let (manifest, early) = early_manifest(&site, uploader);
-        let current = postcard::to_stdvec(&(7_u64, &manifest)).unwrap();
+        let current = postcard::to_vec(&(7_u64, &manifest)).unwrap();
         for plain in [early, current] {
             let decoded = decode_manifest::<Manifest>("name", &compress(&plain).unwrap());
             assert_eq!(decoded.unwrap(), (7, manifest.clone()), "uploader {uploader}");

@@ -35,7 +35,7 @@ use outrigger_replica::internals::{
 };
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::{Lsn, Record as LogRecord, ShardId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RecursiveRwLock};
 
 pub use backup::CatalogBackup;
 pub use error::CatalogError;
@@ -79,7 +79,9 @@ pub struct Catalog {
     rules: Rules,
     // Locked during a whole checkpoint. Lock order: before `inner`.
     checkpoint_file: Mutex<DualSlotFile>,
-    inner: RwLock<Inner>,
+    /// With a plain `RwLock`, a nested read would wait for a queued writer, which waits for the
+    /// outer read.
+    inner: RecursiveRwLock<Inner>,
 }
 
 impl Catalog {
@@ -95,7 +97,7 @@ impl Catalog {
                 .map_err(|cause| ConfigError::Unreadable { place: file.location(), cause })?;
             inner = Inner { state, applied, checkpointed: applied, ..inner };
         }
-        Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RwLock::new(inner) })
+        Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RecursiveRwLock::new(inner) })
     }
 
     /// Returns file slots that [open](Self::open) as the snapshot whose files these are.
@@ -109,9 +111,7 @@ impl Catalog {
 
     /// Calls `reader` with the applied state. Calls may be nested.
     pub fn read<T>(&self, reader: impl FnOnce(&CatalogState) -> T) -> T {
-        // A plain nested `read` could deadlock: it waits for a queued writer, which waits for the
-        // outer read.
-        reader(&self.inner.read_recursive().state)
+        reader(&self.inner.read().state)
     }
 
     /// Reads the last checkpoint for a forced recovery, with as much recent history as a record can
@@ -217,7 +217,7 @@ impl StateStore for Catalog {
     }
 
     fn applied(&self) -> Lsn {
-        self.inner.read_recursive().applied
+        self.inner.read().applied
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
@@ -284,8 +284,8 @@ mod tests {
         thread::scope(|scope| {
             let seen = catalog.read(|_| {
                 scope.spawn(|| catalog.advance(Lsn(7)));
-                // A reader holds the lock and another one is refused, so a writer is waiting.
-                eventually("a writer is waiting", || catalog.inner.try_read().is_none());
+                // Only a reader holds the lock, so this is refused only if a writer is waiting.
+                eventually("a writer is waiting", || catalog.inner.try_upgradable_read().is_none());
                 catalog.read(|state| state.shards.len())
             });
             assert_eq!(seen, 0);

@@ -1,4 +1,4 @@
-//! The manifest of the tree's directory, as the crate `lsm-tree` 3.1.10 writes it. It is verified
+//! The manifest of the tree's directory, as the crate `lsm-tree` 3.1.14 writes it. It is verified
 //! before the tree is opened or sent in a base backup.
 //!
 //! | name | purpose |

@@ -34,7 +34,7 @@ use outrigger_replica::internals::MAX_LSN;
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::internals::disk::free_bytes;
 use outrigger_wal::{Lsn, Record};
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use tree::{Tree, seqno};
 
 use crate::store::{
@@ -89,7 +89,8 @@ struct Shared {
     path: PathBuf,
     options: LsmOptions,
     tree: Tree,
-    writer: Mutex<Writer>,
+    /// Fair, so that a backlog of records cannot keep a checkpoint or a client waiting.
+    writer: FairMutex<Writer>,
     /// The bucket ownership at the applied LSN. It changes only while the writer lock is held.
     ownership: BucketOwnership,
     checkpointed: AtomicU64,
@@ -152,7 +153,7 @@ impl LsmStore {
             path: path.to_owned(),
             options,
             tree,
-            writer: Mutex::new(writer),
+            writer: FairMutex::new(writer),
             ownership,
             checkpointed: AtomicU64::new(meta.applied.0),
             durable: Mutex::new(()),

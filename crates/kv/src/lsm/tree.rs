@@ -18,7 +18,7 @@
 //! memtable or a table. It then waits until all earlier readers are done (`gate`). An open iterator
 //! keeps the memtables and tables that it began with.
 //!
-//! # Durability (3.1.10, verified in its source)
+//! # Durability (3.1.14, verified in its source)
 //! A flush writes and syncs each table and its directory, then the version file and its directory.
 //! It then replaces `current` by a synced temporary file, and syncs the directory again. Opening
 //! deletes tables and versions that `current` does not name. Dropping the tree flushes nothing.

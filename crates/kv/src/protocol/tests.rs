@@ -256,7 +256,7 @@ fn a_length_that_the_bytes_do_not_back_allocates_nothing() {
     for answer in answers {
         let mut body = answer.encode().unwrap().to_vec();
         assert_eq!(body.pop(), Some(0));
-        body.extend(postcard::to_stdvec(&(1_u64 << 56)).unwrap());
+        body.extend(postcard::to_vec(&(1_u64 << 56)).unwrap());
         assert_eq!(Answer::decode(body.into()), Err(CodecError::Short));
     }
 }

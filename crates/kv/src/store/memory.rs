@@ -14,7 +14,7 @@ use outrigger_net::CodecError;
 use outrigger_replica::internals::batches;
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::{Lsn, Record};
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -167,6 +167,8 @@ impl StateStore for MemoryStore {
             }
         }
 
+        // Otherwise a backlog of records would keep readers waiting until its end.
+        RwLockWriteGuard::unlock_fair(inner);
         Ok(())
     }
 

@@ -123,7 +123,7 @@ impl Ledger {
         let mut checkpointed = self.checkpointed.lock();
         let state = self.state_for(purpose);
         // The directory of a test may be removed before its node has closed.
-        if write_private(&self.file, postcard::to_stdvec(&state).unwrap()).is_ok() {
+        if write_private(&self.file, postcard::to_vec(&state).unwrap()).is_ok() {
             *checkpointed = state.applied;
         }
         *checkpointed
@@ -172,7 +172,7 @@ impl StateStore for Ledger {
         }
 
         let state = self.state_for(Leak::Snapshot);
-        Ok(Snapshot::inline(state.applied, FILE, postcard::to_stdvec(&state).unwrap()))
+        Ok(Snapshot::inline(state.applied, FILE, postcard::to_vec(&state).unwrap()))
     }
 
     fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
@@ -181,7 +181,7 @@ impl StateStore for Ledger {
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
-        let entries = postcard::to_stdvec(&self.state_for(Leak::Fingerprint).entries).unwrap();
+        let entries = postcard::to_vec(&self.state_for(Leak::Fingerprint).entries).unwrap();
         Ok(Some(FingerprintJob::new(|fingerprint| fingerprint.add(entries))))
     }
 }

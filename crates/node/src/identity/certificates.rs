@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The validity of a certificate that a process signs for itself. It is renewed after half of this
 /// time.
-const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_hours(24);
 
 /// The certificate of one party, renewed for as long as a clone of this exists. The default has
 /// none, and stands for plaintext.

@@ -109,7 +109,7 @@ mod tests {
         let secret = Secret::generate().unwrap();
         let node = credentials(&secret, ProcessKind::Instance(InstanceId(7))).unwrap();
 
-        let century = Duration::from_secs(100 * 365 * 24 * 3600);
+        let century = Duration::from_hours(100 * 365 * 24);
         assert!(matches!(
             node.check(century),
             Ok(PeerIdentity::Instance { id: InstanceId(7), .. })

@@ -27,7 +27,7 @@ const CA_DIR: &str = "authority";
 /// The issued certificates, one a line: serial number, directory of the subject, and `revoked` if
 /// it is.
 const ISSUED_FILE: &str = "signed";
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 const CA_DAYS: u32 = 3650;
 
 /// The subject of a certificate, with its name.

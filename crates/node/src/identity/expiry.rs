@@ -9,7 +9,7 @@ use yasna::tags::TAG_UTCTIME;
 use yasna::{BERReader, parse_der};
 
 /// Administrators are warned for this long before a certificate expires.
-pub const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const EXPIRY_WARNING: Duration = Duration::from_hours(30 * 24);
 
 /// The end of an identity: that of its certificate or of its authority, whichever comes first.
 #[derive(Clone, PartialEq, Eq, Debug)]

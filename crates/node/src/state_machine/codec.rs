@@ -9,6 +9,7 @@
 use std::fmt;
 use std::mem::discriminant;
 
+use postcard::{DecodeError, DeserializerError, SerializerError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -88,8 +89,8 @@ pub(crate) struct OtherEncoding {
 /// Why a command or a reply cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error(transparent)]
-    Postcard(#[from] postcard::Error),
+    #[error("{0}")]
+    Postcard(&'static str),
     #[error("{0}")]
     Cbor(String),
     /// It is too deep, or its own `Serialize` has failed. No other encoding would help.
@@ -99,6 +100,30 @@ pub(crate) enum MessageError {
     Altered,
     #[error("{0} bytes are left over, as if another release had added a field")]
     BytesLeftOver(usize),
+}
+
+// Postcard's own messages are only the names of its variants, such as "Pop".
+impl<P, F> From<SerializerError<P, F>> for MessageError {
+    fn from(error: SerializerError<P, F>) -> Self {
+        Self::Postcard(match error {
+            SerializerError::SeqLengthUnknown => "postcard needs the length of each list and map",
+            _ => "its `Serialize` has failed",
+        })
+    }
+}
+
+impl<P, F> From<DeserializerError<P, F>> for MessageError {
+    fn from(error: DeserializerError<P, F>) -> Self {
+        Self::Postcard(match error {
+            DeserializerError::Decode(DecodeError::Pop(_)) => "the bytes end before the value does",
+            DeserializerError::UnsupportedDeserAny
+            | DeserializerError::UnsupportedDeserIdent
+            | DeserializerError::UnsupportedDeserIgnoredAny => {
+                "its `Deserialize` needs names or types, which postcard does not store"
+            }
+            _ => "the bytes are not a value of its type",
+        })
+    }
 }
 
 /// Encodes and decodes the commands `C` and the replies `R` of a state machine.
@@ -225,7 +250,7 @@ fn encode_faithfully<T: Serialize + DeserializeOwned>(
 
 fn encode_postcard<T: Serialize>(message: &T) -> Result<Vec<u8>, MessageError> {
     // Counting first costs less than growing the buffer, and nothing for a `Vec<u8>`.
-    let mut bytes = vec![0; postcard::experimental::serialized_size(message)?];
+    let mut bytes = vec![0; postcard::serialized_size(message)?];
     let written = postcard::to_slice(message, &mut bytes)?.len();
     bytes.truncate(written);
     Ok(bytes)

@@ -45,13 +45,13 @@ pub(super) fn encode(
     encoding: CommandEncoding,
     head: &Head,
     command: &[u8],
-) -> Result<Vec<u8>, postcard::Error> {
+) -> Result<Vec<u8>, MessageError> {
     let mut record = Vec::with_capacity(MAX_HEAD_BYTES + command.len());
     record.push(match encoding {
         CommandEncoding::Postcard => VERSION,
         CommandEncoding::Cbor => VERSION | CBOR_FLAG,
     });
-    let mut record = postcard::to_extend(head, record)?;
+    postcard::to_extend(head, &mut record)?;
     record.extend_from_slice(command);
     Ok(record)
 }

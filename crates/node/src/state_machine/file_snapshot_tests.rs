@@ -51,7 +51,7 @@ impl<const VERSION: u32> VersionedSum<VERSION> {
 
 fn save(dir: &Path, contents: &Contents) -> Result<(), StoreError> {
     std::fs::create_dir(dir.join("nested")).ok();
-    let bytes = postcard::to_stdvec(contents).unwrap();
+    let bytes = postcard::to_vec(contents).unwrap();
     std::fs::write(dir.join("nested/sum"), bytes).map_err(StoreError::other)
 }
 

@@ -135,11 +135,11 @@ fn write_entries() -> Outcome<Bytes> {
     for (key, value) in history.drain_changed() {
         entries.insert(key.into(), value.ok_or("an entry is removed")?.into());
     }
-    Ok(postcard::to_stdvec(&entries)?.into())
+    Ok(postcard::to_vec(&entries)?.into())
 }
 
 fn read_entries(entries: &Bytes) -> Outcome<Bytes> {
     let entries: NodeEntries = postcard::from_bytes(entries)?;
     let mark = mark_of(&entries, Path::new("store"), 0)?.ok_or("it has no mark")?;
-    Ok(postcard::to_stdvec(&(mark.applied, history_of(&entries)?))?.into())
+    Ok(postcard::to_vec(&(mark.applied, history_of(&entries)?))?.into())
 }

@@ -30,7 +30,7 @@ fn record(end: u64, body: Vec<u8>) -> Record {
 }
 
 fn check_history<S: ReplicatedState<Reply = u64, Options = ()>>(tell_time: &S::Command) {
-    let command = postcard::to_stdvec(tell_time).unwrap();
+    let command = postcard::to_vec(tell_time).unwrap();
     let write = |store: &S::Store, end, name, micros| {
         let stamp = Stamp { epoch: 1, micros };
         let (ticket, body) =

@@ -15,7 +15,7 @@ use outrigger_replica::internals::batches;
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::internals::disk::{DirLock, make_dir};
 use outrigger_wal::{Lsn, Record};
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -152,7 +152,8 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     dir: PathBuf,
     options: Arc<M::Options>,
     layouts: LayoutFile,
-    live: Mutex<Live>,
+    /// Fair, so that a backlog of commands cannot keep a checkpoint waiting.
+    live: FairMutex<Live>,
     applied: AtomicU64,
     checkpointed: AtomicU64,
     /// A snapshot begins with a checkpoint, which must not overlap with one of the replica.
@@ -224,7 +225,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             dir: dir.to_owned(),
             options: Arc::clone(options),
             layouts,
-            live: Mutex::new(Live {
+            live: FairMutex::new(Live {
                 history,
                 is_history_ahead: false,
                 applied: at,

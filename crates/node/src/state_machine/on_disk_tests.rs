@@ -137,12 +137,12 @@ fn rows(
     reading: &redb::ReadTransaction,
     table: TableDefinition<'static, &'static [u8], &'static [u8]>,
 ) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + use<> {
-    let rows = reading.open_table(table).unwrap().range::<&[u8]>(..).unwrap();
+    let rows = reading.open_table(table).unwrap().range_owned(..).unwrap();
     rows.map(Result::unwrap).map(|(key, value)| (key.value().to_vec(), value.value().to_vec()))
 }
 
 fn encoded(command: &Command) -> Vec<u8> {
-    postcard::to_stdvec(command).unwrap()
+    postcard::to_vec(command).unwrap()
 }
 
 /// Applies a command as a log would, and returns its reply.

@@ -213,10 +213,14 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
         self.failure.check()?;
 
         let batches = batches(run, live.progress.applied)?;
-        match K::apply(self, &mut live, batches) {
+        let result = match K::apply(self, &mut live, batches) {
             Err(error) if error.shortage().is_none() => Err(self.failure.set(error)),
             result => result,
-        }
+        };
+
+        // Otherwise a backlog of commands would keep readers and snapshots waiting until its end.
+        RwLockWriteGuard::unlock_fair(live);
+        result
     }
 
     fn attach(&self, data_dir: &Path, log_start: Lsn) -> Result<(), StoreError> {

@@ -1,6 +1,6 @@
 //! Tests of state machines: the store's contract, replies, exactly-once writes, and snapshots.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -40,7 +40,7 @@ impl StateMachine for Accounts {
 }
 
 fn encoded(command: &Command) -> Vec<u8> {
-    postcard::to_stdvec(command).unwrap()
+    postcard::to_vec(command).unwrap()
 }
 
 /// Applies a command as a log would, and returns its reply.
@@ -283,7 +283,7 @@ fn a_command_with_a_field_that_this_release_lacks_is_neither_written_nor_applied
     type NextRelease = (Command, u8);
     let dir = tempfile::tempdir().unwrap();
     let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
-    let command = postcard::to_stdvec(&(Command::Set(1, 5), 7_u8)).unwrap();
+    let command = postcard::to_vec(&(Command::Set(1, 5), 7_u8)).unwrap();
 
     assert!(store.replies.prepare::<Command>(None, Stamp::default(), &command).is_err());
 
@@ -292,4 +292,32 @@ fn a_command_with_a_field_that_this_release_lacks_is_neither_written_nor_applied
     let error = store.apply(&[record]).unwrap_err();
     assert!(error.to_string().contains("left over"), "{error}");
     assert_eq!(store.applied(), Lsn::ZERO);
+}
+
+#[test]
+fn a_reader_gets_its_turn_between_commands_that_follow_each_other_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
+    let stores = AccountStores(super::Replies::new().unwrap());
+    let runs: Vec<Vec<_>> = (0..40)
+        .map(|run| {
+            let record = |index| {
+                let lsn = Lsn(10 + 10 * (run * 5_000 + index));
+                let body = stores.record(1, run);
+                Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }
+            };
+            (0..5_000).map(record).collect()
+        })
+        .collect();
+
+    let mut seen = BTreeSet::new();
+    std::thread::scope(|scope| {
+        let applier = scope.spawn(|| runs.iter().for_each(|run| store.apply(run).unwrap()));
+        while !applier.is_finished() {
+            seen.extend(store.read(|accounts| accounts.0.get(&1).copied()).unwrap());
+        }
+    });
+
+    // A busy machine may keep the reader from asking for some of its turns.
+    assert!(seen.len() >= 8, "the reader has seen only these runs: {seen:?}");
 }

@@ -84,7 +84,6 @@ enum Verb {
 }
 
 /// Runs the command in the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let error = match run_on_runtime(Arguments::parse()) {
         Ok(Verdict::Good) => return ExitCode::SUCCESS,

@@ -147,7 +147,7 @@ fn the_commands_and_their_replies_equal_their_fixture() {
     let (commands, state) = history();
     let exchange: Exchange = (commands, vec![Ok(state.receipt()), Err(Refusal::Stale)]);
 
-    let bytes = postcard::to_stdvec(&exchange).unwrap();
+    let bytes = postcard::to_vec(&exchange).unwrap();
     let decoded: Exchange = postcard::from_bytes(&bytes).unwrap();
     assert_eq!(format!("{decoded:?}"), format!("{exchange:?}"));
     assert_fixture("commands-1", &bytes);
@@ -157,13 +157,13 @@ fn the_commands_and_their_replies_equal_their_fixture() {
 fn version_2_of_the_commands_adds_declare() {
     let command = declare("m", policy(&["b"]), WhenFull::Wait, &["m"]);
     let expected = b"\x0b\x01m\x80\x80\x80\x02\x00\x01\x01b\x00\x01\x01m";
-    assert_eq!(postcard::to_stdvec(&command).unwrap(), expected);
+    assert_eq!(postcard::to_vec(&command).unwrap(), expected);
 }
 
 #[test]
 fn version_3_of_the_commands_adds_append_by_magic() {
     let command = Command::AppendByMagic { session: 1, position: 2, bytes: b"wal"[..].into() };
-    assert_eq!(postcard::to_stdvec(&command).unwrap(), b"\x0c\x01\x02\x03wal");
+    assert_eq!(postcard::to_vec(&command).unwrap(), b"\x0c\x01\x02\x03wal");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn every_refusal_equals_its_fixture() {
     let mut text = String::new();
     for (_, answer) in samples::<Result<u64, Refusal>>() {
         let for_commands = serde_json::to_string(&answer).unwrap();
-        let for_nodes = postcard::to_stdvec(&answer).unwrap();
+        let for_nodes = postcard::to_vec(&answer).unwrap();
         text += &format!("{for_commands}\n{}\n", for_nodes.escape_ascii());
     }
 

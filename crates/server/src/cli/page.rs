@@ -437,7 +437,7 @@ impl OutputStyle {
         }
 
         let mut grid = Grid::new();
-        grid.load_preset(presets::NOTHING).add_rows(texts);
+        grid.load_style(presets::NOTHING).add_rows(texts);
 
         let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));
         let lines = lines.map(|line| {

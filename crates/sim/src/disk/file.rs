@@ -350,11 +350,12 @@ impl SimFile {
                 let mut merged =
                     self.platter.page(page).cloned().unwrap_or_else(|| Arc::new([0; 4096]));
                 let whole = Arc::make_mut(&mut merged);
-                for (index, into) in whole.chunks_exact_mut(SECTOR_USIZE).enumerate() {
+                for (index, into) in whole.as_chunks_mut::<SECTOR_USIZE>().0.iter_mut().enumerate()
+                {
                     if sectors & (1 << index) == 0 {
                         continue;
                     }
-                    match from.and_then(|page| page.chunks_exact(SECTOR_USIZE).nth(index)) {
+                    match from.and_then(|page| page.as_chunks::<SECTOR_USIZE>().0.get(index)) {
                         Some(bytes) => into.copy_from_slice(bytes),
                         None => into.fill(0),
                     }

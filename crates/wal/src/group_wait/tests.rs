@@ -182,7 +182,8 @@ fn nobody_waits_for_a_writer_that_does_not_write_again() {
     for is_cancelled in [false, true] {
         let rig = Rig::standalone();
         let mut first = rig.write();
-        let leader = Some(rig.write()).filter(|_| !is_cancelled);
+        let leader = rig.write();
+        let leader = (!is_cancelled).then_some(leader);
         rig.sync(SYNC_TIME);
         assert!(rig.is_holding());
 

@@ -250,8 +250,7 @@ fn interrupted_truncation_removes_only_a_suffix() {
         let wal = reopened(dir.path());
         let left = AtomicU64::new(n);
         let dies = move |_: &DiskOp| {
-            let lives =
-                left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            let lives = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
             lives.is_err().then_some(DiskError::Closed)
         };
         fail_with(&wal, Box::new(dies));

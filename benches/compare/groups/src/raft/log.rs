@@ -57,7 +57,7 @@ impl Types for LogTypes {
 
 impl<T: Serialize> Encode for Stored<T> {
     fn encode<W: Write>(&self, writer: W) -> io::Result<usize> {
-        postcard::to_stdvec(&self.0).map_err(io::Error::other)?.encode(writer)
+        postcard::to_vec(&self.0).map_err(io::Error::other)?.encode(writer)
     }
 }
 

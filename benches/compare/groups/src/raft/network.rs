@@ -7,13 +7,13 @@ use std::io;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{SinkExt, Stream, StreamExt};
-use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::alias::{LogIdOf, SnapshotOf, VoteOf};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory};
@@ -28,7 +28,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Raft, TypeConfig};
 use crate::engine::AnyError;
 
-type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Appended =
+    Result<Result<Option<LogIdOf<TypeConfig>>, AppendError<TypeConfig>>, RPCError<TypeConfig>>;
 
 /// The first frame of a connection tells its purpose.
 const APPENDS: &[u8] = b"appends";
@@ -64,7 +65,7 @@ struct Sent {
 }
 
 fn encode<T: Serialize>(value: &T) -> io::Result<Bytes> {
-    postcard::to_stdvec(value).map(Bytes::from).map_err(io::Error::other)
+    postcard::to_vec(value).map(Bytes::from).map_err(io::Error::other)
 }
 
 fn decode<T: DeserializeOwned>(frame: Option<io::Result<impl AsRef<[u8]>>>) -> io::Result<T> {
@@ -121,7 +122,8 @@ async fn serve(raft: Raft, stream: TcpStream) -> Result<(), AnyError> {
 
     let mut responses = std::pin::pin!(raft.stream_append(requests));
     while let Some(response) = responses.next().await {
-        writer.send(encode(&response?)?).await?;
+        let response: StreamAppendResult<TypeConfig> = response?.map_err(Into::into);
+        writer.send(encode(&response)?).await?;
     }
     Ok(())
 }
@@ -182,8 +184,8 @@ impl<'s> Session<'s> {
                 },
                 frame = self.reader.next() => {
                     self.received += 1;
-                    return match decode(frame) {
-                        Ok(response) => Some((Ok(response), Some(self))),
+                    return match decode::<StreamAppendResult<TypeConfig>>(frame) {
+                        Ok(response) => Some((Ok(response.map_err(Into::into)), Some(self))),
                         Err(error) => Some((Err(unreachable(error)), None)),
                     };
                 }

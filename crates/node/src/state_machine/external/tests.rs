@@ -219,7 +219,7 @@ fn encode(
     name: Option<WriteName>,
     command: &Command,
 ) -> (ReplyTicket<u64>, Bytes) {
-    let command = postcard::to_stdvec(command).unwrap();
+    let command = postcard::to_vec(command).unwrap();
     let stamp = Stamp { epoch: 1, micros };
     let (ticket, body) = replies.prepare::<Command>(name, stamp, &command).unwrap();
     (ticket, body.into())

@@ -76,7 +76,7 @@ pub(crate) fn forget_layouts(dir: &Path) -> Result<(), StoreError> {
 }
 
 pub(in crate::state_machine) fn encode(layouts: &[CommandLayout]) -> Result<Bytes, StoreError> {
-    Ok(FORMAT.encode(0, &postcard::to_stdvec(layouts).map_err(StoreError::other)?))
+    Ok(FORMAT.encode(0, &postcard::to_vec(layouts).map_err(StoreError::other)?))
 }
 
 pub(in crate::state_machine) fn decode(

@@ -10,7 +10,7 @@ use super::replicas::{Pair, ReplicaEntry, data_pairs};
 use crate::cli::page::{Cell, Label, Page, Row};
 
 /// The rate of a log that hardly grows gives forecasts of centuries, which are not worth a number.
-const LONGEST_FORECAST: Duration = Duration::from_secs(365 * 86_400);
+const LONGEST_FORECAST: Duration = Duration::from_hours(365 * 24);
 
 const SWITCHED: &[Label] = &[
     ("Content", "content"),

@@ -240,7 +240,7 @@ impl ExternalStateMachine for Registry {
         }
 
         fs::create_dir(dir.join("empty")).unwrap();
-        fs::write(dir.join("data"), postcard::to_stdvec(&data).unwrap()).map_err(StoreError::other)
+        fs::write(dir.join("data"), postcard::to_vec(&data).unwrap()).map_err(StoreError::other)
     }
 
     fn restore(&self, dir: &Path) -> Result<(), StoreError> {
@@ -310,13 +310,13 @@ impl ExternalStateMachine for Registry {
         let Memory { data, commands, .. } = &*self.memory.lock();
         let bytes = match self.fault {
             Fault::HashesOnlyKeys => Ok(Vec::from_iter(data.ids.keys().copied())),
-            Fault::HashesItsPast => postcard::to_stdvec(&(data, commands)),
+            Fault::HashesItsPast => postcard::to_vec(&(data, commands)),
             Fault::HashesLate => {
                 let memory = Arc::clone(&self.memory);
-                let bytes = move || postcard::to_stdvec(&memory.lock().data).unwrap();
+                let bytes = move || postcard::to_vec(&memory.lock().data).unwrap();
                 return Ok(Some(FingerprintJob::new(move |hash| hash.add(bytes()))));
             }
-            _ => postcard::to_stdvec(data),
+            _ => postcard::to_vec(data),
         };
         Ok(Some(FingerprintJob::new(|hash| hash.add(bytes.unwrap()))))
     }
