@@ -12,15 +12,29 @@ use std::time::{Duration, Instant};
 
 use outrigger_wal::internals::disk::Probe;
 use outrigger_wal::{Micros, Shortage};
+use parking_lot::Mutex;
 
 use crate::error::Error;
+
+/// How long the owner waits for the probe that is under way. The disk may hang.
+const EXIT_WAIT: Duration = Duration::from_secs(2);
 
 /// The thread that probes the disks. It exits when this is dropped, or once the write in which it
 /// hangs returns.
 #[derive(Debug)]
 pub(crate) struct DiskProbe {
     age: ProbeAge,
-    _running: mpsc::Sender<()>,
+    running: Option<mpsc::Sender<()>>,
+    /// Closes when the thread exits.
+    exited: Mutex<mpsc::Receiver<()>>,
+}
+
+impl Drop for DiskProbe {
+    /// The first probe creates files, which must not appear once the directory has been given up.
+    fn drop(&mut self) {
+        self.running = None;
+        self.exited.get_mut().recv_timeout(EXIT_WAIT).ok();
+    }
 }
 
 /// The time since all directories last accepted a write.
@@ -44,9 +58,11 @@ impl DiskProbe {
         };
 
         let (running, owner) = mpsc::channel();
+        let (alive, exited) = mpsc::channel();
         let thread_age = age.clone();
         let mut prober = DirectoryProber { dirs, probes: Vec::new(), failing: false };
         crate::process::spawn_thread("disk-probe", move || {
+            let _alive = alive;
             loop {
                 let has_succeeded = prober.probe();
                 if has_succeeded {
@@ -60,7 +76,7 @@ impl DiskProbe {
                 }
             }
         })?;
-        Ok(Self { age, _running: running })
+        Ok(Self { age, running: Some(running), exited: Mutex::new(exited) })
     }
 
     /// Returns the age of the last success, which stays up to date.
@@ -205,6 +221,20 @@ mod tests {
 
         age.record_success();
         assert!(age.since_success() < Duration::from_secs(5));
+    }
+
+    #[test]
+    fn no_file_appears_after_a_probe_that_has_only_just_begun_is_dropped() {
+        let home = tempfile::tempdir().unwrap();
+        let dirs = Vec::from_iter((0..3).map(|number| home.path().join(number.to_string())));
+        dirs.iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
+
+        let probe = DiskProbe::start(dirs.clone(), Duration::from_secs(60)).unwrap();
+        let began = Instant::now();
+        drop(probe);
+
+        let are_all_created = dirs.iter().all(|dir| dir.join(PROBE_NAME).exists());
+        assert!(are_all_created || began.elapsed() >= EXIT_WAIT);
     }
 
     #[test]
