@@ -4,6 +4,7 @@
 //! inserted there. From that start, the reader walks along the block headers.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::lsn::Lsn;
 
@@ -32,6 +33,13 @@ impl BlockIndex {
     pub fn insert(&mut self, lsn: Lsn) {
         let first = self.starts.entry(lsn.0 / STRIDE_BYTES).or_insert(lsn);
         *first = (*first).min(lsn);
+    }
+
+    /// Adds the starts that `other` has within a range.
+    pub(crate) fn add_range(&mut self, other: &Self, range: Range<Lsn>) {
+        for start in other.starts.values().filter(|start| range.contains(start)) {
+            self.insert(*start);
+        }
     }
 
     /// Returns the last known block start at or before `lsn`.

@@ -91,10 +91,12 @@ pub mod internals {
     pub use crate::create::{CreateOptions, create};
     pub use crate::group_wait::{GroupWait, LogDriver};
     pub use crate::index::BlockIndex;
-    pub use crate::log::{Fetch, Log};
+    pub use crate::log::{Fetch, Log, decode_blocks};
     pub use crate::lsn::PAGE_BYTES;
     pub use crate::platform::is_portable_forced;
-    pub use crate::recover::{CorruptionPolicy, DurabilityEvidence, RecoverOptions, recover};
+    pub use crate::recover::{
+        CorruptionPolicy, DurabilityEvidence, KnownLog, RecoverOptions, recover,
+    };
     pub use crate::salvage::salvage;
     pub use crate::scrub::{Scrub, ScrubStep};
     pub use crate::verify::{VerifyOptions, scan_blocks, verify};

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -357,6 +358,26 @@ fn truncated_log_continues_from_the_truncation_point() {
     }
     assert_eq!(&reader.next().unwrap().unwrap().body[..], b"new");
     assert_eq!(reader.next().unwrap(), None);
+}
+
+#[test]
+fn a_truncation_reads_only_its_own_segment_and_keeps_the_others_readable() {
+    let dir = tempfile::tempdir().unwrap();
+    let wal = Wal::open(dir.path(), &options_without_memory_tail()).unwrap();
+    let records = Vec::from_iter((0..40).map(|n| put(&wal, &body(n, 100_000))));
+
+    // Whatever reads the first segment fails at this.
+    let first = dir.path().join("0000000000000000.seg");
+    let first = std::fs::File::options().write(true).open(first).unwrap();
+    first.write_all_at(b"flipped", records[2].start.0 + 100).unwrap();
+
+    let wal = wal.truncate(records[35].start).unwrap();
+    assert_eq!(wal.start_lsn(), Ok(Lsn(0)));
+    for (n, record) in (0..).zip(&records).take(35).skip(12) {
+        let read = wal.reader(record.start).unwrap().next().unwrap().unwrap();
+        assert!(read.body == body(n, 100_000));
+    }
+    assert!(wal.reader(records[2].start).and_then(|mut reader| reader.next()).is_err());
 }
 
 fn first_bytes(wal: &Wal) -> Vec<u8> {

@@ -10,6 +10,7 @@ use crate::disk::FileId;
 use crate::error::Error;
 use crate::format::{Block, BlockError};
 use crate::lsn::{LogId, Lsn, PAGE_BYTES, RunningHash};
+use crate::recover::KnownLog;
 
 /// Place of the requested blocks.
 #[derive(Debug)]
@@ -107,10 +108,16 @@ impl Log {
         }
         self.index.at_or_before(lsn)
     }
+
+    /// Returns what spares a truncation from reading the whole log.
+    #[must_use]
+    pub fn known(&self) -> KnownLog {
+        KnownLog { index: self.index.clone(), epochs: self.epochs.clone() }
+    }
 }
 
 /// Splits bytes that were read at `from` into blocks; see [`Log::decode`].
-pub(crate) fn decode_blocks(
+pub fn decode_blocks(
     id: LogId,
     segment_bytes: u64,
     from: Lsn,

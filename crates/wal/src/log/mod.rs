@@ -38,7 +38,7 @@ use crate::recover::RecoveredLog;
 use compression::Compression;
 use deferred_sync::UnsyncedWrites;
 pub use fetch::Fetch;
-pub(crate) use fetch::decode_blocks;
+pub use fetch::decode_blocks;
 use segments::Segments;
 use tail::Tail;
 

@@ -74,6 +74,9 @@ pub struct RecoverOptions {
     /// Expected running hash at the truncation point, if known. With another hash, nothing is
     /// truncated.
     pub truncate_hash: Option<RunningHash>,
+    /// What the log that is truncated has known while it ran. With it, the segments before the
+    /// truncation point are not read again.
+    pub known: Option<KnownLog>,
     /// Lowest LSN that any replica or the store of this one still needs.
     ///
     /// If whole segments are missing below it, the segments before that gap are leftovers of
@@ -96,10 +99,18 @@ impl RecoverOptions {
         with_evidence(evidence: DurabilityEvidence);
         with_truncate_at(truncate_at: Option<Lsn>);
         with_truncate_hash(truncate_hash: Option<RunningHash>);
+        with_known(known: Option<KnownLog>);
         with_retain_from(retain_from: Lsn);
         with_progress(progress: Option<Arc<AtomicU64>>);
         with_corruption_policy(corruption_policy: CorruptionPolicy);
     }
+}
+
+/// What a running log knows of its blocks, and recovery would learn only by reading all of them.
+#[derive(Clone, Debug)]
+pub struct KnownLog {
+    pub(crate) index: BlockIndex,
+    pub(crate) epochs: Vec<EpochEntry>,
 }
 
 /// A range that was removed from the log, and the file in which its bytes were saved.

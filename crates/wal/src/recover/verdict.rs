@@ -7,12 +7,12 @@
 
 use std::sync::atomic::Ordering;
 
-use super::RecoverOptions;
 use super::chain::{Chain, ChainBreak, Step};
 use super::directory::LogDirectory;
 use super::durability::{DurabilityBounds, DurableFloor};
 use super::read::{LogBytes, is_zero};
 use super::tail::{TailScan, WatermarksByEpoch, record_watermarks, scan_tail};
+use super::{KnownLog, RecoverOptions};
 use crate::continuity::LogIdentity;
 use crate::disk::{BlockingDisk, FileId};
 use crate::error::Error;
@@ -52,10 +52,42 @@ impl ChainScan {
         identity: LogIdentity,
         options: &RecoverOptions,
     ) -> Result<Self, Error> {
-        let truncate_at = options.truncate_at;
         let first = bytes.numbers().next().unwrap_or_default();
         let start = Lsn(first.saturating_mul(identity.segment_bytes));
-        let mut chain = Chain::new(identity, start);
+
+        if let (Some(known), Some(truncate_at)) = (&options.known, options.truncate_at) {
+            // The segment of the last block that stays.
+            let segment = bytes.segment(Lsn(truncate_at.0.saturating_sub(1))).max(first);
+            let from = Lsn(segment.saturating_mul(identity.segment_bytes));
+            let scan = Self::read_from(disk, bytes, Chain::new(identity, from), options)?;
+
+            // What a broken chain means is decided from the whole log.
+            if scan.chain.at >= truncate_at {
+                return Ok(scan.after(known, start));
+            }
+        }
+        Self::read_from(disk, bytes, Chain::new(identity, start), options)
+    }
+
+    /// Adds what is known of the log from `start` up to the beginning of this scan.
+    fn after(mut self, known: &KnownLog, start: Lsn) -> Self {
+        self.index.add_range(&known.index, start..self.start);
+
+        // The head of a segment lists only the latest epochs.
+        let listed = self.chain.epochs.first().map_or(0, |entry| entry.epoch.number);
+        let older = known.epochs.iter().take_while(|entry| entry.epoch.number < listed);
+        self.chain.epochs.splice(..0, older.copied());
+        Self { start, ..self }
+    }
+
+    fn read_from(
+        disk: &mut BlockingDisk<'_>,
+        bytes: &mut LogBytes,
+        mut chain: Chain,
+        options: &RecoverOptions,
+    ) -> Result<Self, Error> {
+        let truncate_at = options.truncate_at;
+        let start = chain.at;
         let mut index = BlockIndex::default();
         let mut watermarks = WatermarksByEpoch::new();
         let mut dirty_padding = Vec::new();

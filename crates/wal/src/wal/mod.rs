@@ -377,8 +377,8 @@ impl Wal {
     /// LSN](Wal::durable), or the [start of the log](Wal::start_lsn). If `to` is not durable yet,
     /// the call first waits for it, as [`Wal::wait_durable`] does.
     ///
-    /// This costs as much as a recovery. To discard single records, as a Raft follower does, append
-    /// a record that says so, and let your readers skip them.
+    /// This rewrites the segment that contains `to`, however long the log is. To discard single
+    /// records often, append a record that says so, and let your readers skip them.
     ///
     /// # Errors
     /// - [`Error::CannotTruncate`], which has the nearest positions that work,
@@ -407,7 +407,8 @@ impl Wal {
         };
 
         // An interrupted truncation has removed only a suffix, so it can be repeated.
-        let options = open::recover_options(&self.handle.options, Some(boundary));
+        let options = open::recover_options(&self.handle.options, Some(boundary))
+            .with_known(Some(core.log.known()));
         let truncated =
             flushed.and_then(|()| wait_out_refusal(|| recover(&mut core.disk, &options)));
 

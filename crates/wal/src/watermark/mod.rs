@@ -2,7 +2,7 @@
 //!
 //! - A waiter is released when the watermark reaches its LSN, or by the error that ended the log,
 //!   and by nothing else.
-//! - Only waiters whose LSN is reached are woken, in the order of their LSNs.
+//! - Advancing wakes only the waiters whose LSN is reached, in the order of their LSNs.
 //! - Nothing is polled.
 
 mod tasks;
@@ -130,8 +130,9 @@ impl Watermark {
         self.wake_tasks(Lsn(u64::MAX));
     }
 
-    /// Wakes the tasks that wait for `reached` or less, outside the lock.
-    fn wake_tasks(&self, reached: Lsn) {
+    /// Wakes the tasks that wait for `reached` or less, outside the lock. If that LSN has not been
+    /// reached, they go on waiting when they are polled.
+    pub fn wake_tasks(&self, reached: Lsn) {
         let mut tasks = self.tasks.lock();
         let wakers = tasks.take(reached);
         self.update_lowest_task(&tasks);

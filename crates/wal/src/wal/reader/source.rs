@@ -1,8 +1,9 @@
 //! Supplies a reader with blocks, from the in-memory tail, a memory-mapped segment or a file read.
 //!
 //! Blocks that are still in memory cost no I/O. Sealed segments are mapped and prefaulted, with
-//! read-ahead that continues into the next segment. If a segment is still being written or cannot
-//! be mapped, the reader falls back to ordinary reads on its own file handle.
+//! read-ahead that continues into the next segment. Both grow with the distance that the reader has
+//! come, because it may want only one record. If a segment is still being written or cannot be
+//! mapped, the reader falls back to ordinary reads on its own file handle.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -24,14 +25,17 @@ use crate::wal::segment_cache::MappedSegment;
 
 /// Bytes per fetch, unless a block is larger.
 const FETCH_BYTES: u64 = 256 << 10;
-/// Bytes of a mapping that are populated at a time.
+/// Bytes of a mapping that are populated at a time: at first enough for a full block of small
+/// records, and at most.
+const FIRST_WINDOW_BYTES: u64 = 272 << 10;
 const WINDOW_BYTES: u64 = 1 << 20;
-/// Distance that the device reads ahead of the populated part.
+/// The longest distance that the device reads ahead of the populated part.
 const AHEAD_BYTES: u64 = 8 << 20;
 
 /// Returns the blocks of a log one after the other.
 pub(super) struct BlockSource {
     pub(super) wal: Wal,
+    start: Lsn,
     /// Start of the next block.
     pub(super) at: Lsn,
     /// Blocks from `at` on. The last ones may not be durable yet.
@@ -50,7 +54,15 @@ struct Window {
 
 impl BlockSource {
     pub(super) const fn new(wal: Wal, at: Lsn) -> Self {
-        Self { wal, at, blocks: VecDeque::new(), window: None, ahead: Lsn::ZERO, file: None }
+        Self {
+            wal,
+            start: at,
+            at,
+            blocks: VecDeque::new(),
+            window: None,
+            ahead: Lsn::ZERO,
+            file: None,
+        }
     }
 
     /// Returns the next block if it is durable. Its bytes may lie in a mapping.
@@ -120,7 +132,8 @@ impl BlockSource {
             Fetch::AtEnd => {}
             Fetch::Read { file, at, len } => {
                 // The longest block may need more than a window.
-                for bytes in [WINDOW_BYTES, u64::from(MAX_BLOCK_BYTES)] {
+                let window_bytes = self.distance().clamp(FIRST_WINDOW_BYTES, WINDOW_BYTES);
+                for bytes in [window_bytes, 4 * WINDOW_BYTES, u64::from(MAX_BLOCK_BYTES)] {
                     self.move_window(durable, bytes);
                     if let Some(block) = self.in_window()? {
                         return Ok(Some(block));
@@ -139,6 +152,11 @@ impl BlockSource {
         }
 
         Ok(None)
+    }
+
+    /// Returns how far the reader has come beyond what finding its first record may take.
+    fn distance(&self) -> u64 {
+        self.at.since(self.start).saturating_sub(FIRST_WINDOW_BYTES)
     }
 
     /// Moves the window to `at`, if that lies in a sealed segment that can be mapped.
@@ -161,7 +179,7 @@ impl BlockSource {
         // ORDER: the device starts to read the next part, even if it is in the next segment, before
         // this thread waits for the current part.
         let from = self.ahead.max(self.at);
-        let to = self.at.saturating_add(bytes + AHEAD_BYTES);
+        let to = self.at.saturating_add(bytes + self.distance().saturating_mul(4).min(AHEAD_BYTES));
         segment.read_ahead(from, to);
 
         let is_near_end = to > segment.end() && is_sealed(number + 1);
