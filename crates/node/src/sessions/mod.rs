@@ -17,13 +17,18 @@
 //! | 2, session, sequence number | what is remembered of the write |
 //! | 3, start of a record | id of the session that ended there |
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod by_sequence;
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
+
+use self::by_sequence::BySequence;
 
 /// Number of ended sessions that are remembered. An older id counts as new, unless it was issued.
 const MAX_ENDED: usize = 1 << 18;
@@ -101,16 +106,37 @@ pub enum Known<T> {
 }
 
 /// The sessions of all clients, with a `T` for each write that is remembered.
+///
+/// Every named write looks up a random id, for which a tree would take several cache misses. The
+/// order of the hash tables never shows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound(serialize = "T: Serialize"))]
 pub struct Sessions<T> {
-    open: BTreeMap<u128, Session<T>>,
+    /// A clone for a snapshot shares the sessions, because commands wait until it is complete.
+    #[serde(serialize_with = "serialize_in_order")]
+    open: HashMap<u128, Arc<Session<T>>>,
     ended: EndedSessions,
+    /// The last use and the id of each session that was open at some earlier time, oldest last.
+    /// Whatever has written since is younger than all of these.
+    #[serde(skip)]
+    by_age: Vec<(u64, u128)>,
     /// Open sessions that have written since the last [`Sessions::drain_changed`].
     #[serde(skip)]
-    changed: BTreeSet<u128>,
+    changed: HashSet<u128>,
     /// Keys, without their first byte, of the pairs that the store has and must remove.
     #[serde(skip)]
     removed: Vec<Vec<u8>>,
+}
+
+fn in_order<T>(by_id: &HashMap<u128, T>) -> BTreeMap<&u128, &T> {
+    by_id.iter().collect()
+}
+
+fn serialize_in_order<T: Serialize, S: Serializer>(
+    by_id: &HashMap<u128, T>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    in_order(by_id).serialize(to)
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -118,7 +144,7 @@ struct Session<T> {
     last_used: u64,
     /// Writes with lower sequence numbers were forgotten.
     oldest_known: u64,
-    replies: BTreeMap<u64, Reply<T>>,
+    replies: BySequence<Reply<T>>,
     #[serde(skip)]
     is_stored: bool,
 }
@@ -137,7 +163,7 @@ struct Reply<T> {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "VecDeque<(u64, u128)>", into = "VecDeque<(u64, u128)>")]
 struct EndedSessions {
-    by_id: BTreeMap<u128, u64>,
+    by_id: HashMap<u128, u64>,
     oldest_first: VecDeque<(u64, u128)>,
     /// The store has the pairs of those that ended up to this record.
     stored_until: Option<u64>,
@@ -166,15 +192,16 @@ impl From<EndedSessions> for VecDeque<(u64, u128)> {
 impl<T> Default for Sessions<T> {
     fn default() -> Self {
         Self {
-            open: BTreeMap::new(),
+            open: HashMap::new(),
             ended: EndedSessions::default(),
-            changed: BTreeSet::new(),
+            by_age: Vec::new(),
+            changed: HashSet::new(),
             removed: Vec::new(),
         }
     }
 }
 
-impl<T> Sessions<T> {
+impl<T: Clone> Sessions<T> {
     /// Returns what is known of a write.
     #[must_use]
     pub fn find(&self, name: WriteName) -> Known<&T> {
@@ -185,7 +212,7 @@ impl<T> Sessions<T> {
             };
         };
 
-        match session.replies.get(&name.sequence) {
+        match session.replies.get(name.sequence) {
             Some(reply) => Known::Decided(&reply.value),
             None if name.sequence < session.oldest_known => Known::Forgotten,
             None => Known::New,
@@ -196,8 +223,7 @@ impl<T> Sessions<T> {
     /// that even its id is forgotten.
     #[must_use]
     pub fn may_be_forgotten(&self, name: WriteName) -> bool {
-        let first =
-            self.open.get(&name.session).and_then(|session| session.replies.first_key_value());
+        let first = self.open.get(&name.session).and_then(|session| session.replies.iter().next());
         self.ended.oldest_first.len() >= MAX_ENDED
             && first.is_none_or(|(first, _)| name.sequence < *first)
     }
@@ -234,16 +260,16 @@ impl<T> Sessions<T> {
         let begin = || Session {
             last_used: 0,
             oldest_known: 0,
-            replies: BTreeMap::new(),
+            replies: BySequence::default(),
             is_stored: false,
         };
 
-        let session = self.open.entry(id).or_insert_with(begin);
+        let session = Arc::make_mut(self.open.entry(id).or_insert_with(|| Arc::new(begin())));
         session.last_used = at.0;
         session.replies.insert(sequence, Reply { value, is_stored: false });
 
-        while session.replies.len() > limits.writes_per_client.max(1)
-            && let Some((sequence, reply)) = session.replies.pop_first()
+        while let Some((sequence, reply)) =
+            session.replies.pop_beyond(limits.writes_per_client.max(1))
         {
             session.oldest_known = session.oldest_known.max(sequence.saturating_add(1));
             if reply.is_stored {
@@ -253,11 +279,23 @@ impl<T> Sessions<T> {
         self.changed.insert(id);
     }
 
+    /// Removes the session that has not written for longest.
+    fn take_oldest(&mut self) -> Option<(u128, Arc<Session<T>>)> {
+        loop {
+            if self.by_age.is_empty() {
+                self.by_age.extend(self.open.iter().map(|(id, session)| (session.last_used, *id)));
+                self.by_age.sort_unstable_by(|left, right| right.cmp(left));
+            }
+
+            let (last_used, id) = self.by_age.pop()?;
+            if self.open.get(&id).is_some_and(|session| session.last_used == last_used) {
+                return self.open.remove_entry(&id);
+            }
+        }
+    }
+
     fn end_oldest(&mut self, at: Lsn) {
-        let oldest = self.open.iter().map(|(id, session)| (session.last_used, *id)).min();
-        let Some((id, session)) = oldest.and_then(|(_, id)| self.open.remove_entry(&id)) else {
-            return;
-        };
+        let Some((id, session)) = self.take_oldest() else { return };
 
         self.changed.remove(&id);
         let stored = session.replies.iter().filter(|(_, reply)| reply.is_stored);
@@ -279,11 +317,13 @@ impl<T> Sessions<T> {
     }
 }
 
-impl<T: Serialize + DeserializeOwned> Sessions<T> {
+impl<T: Clone + Serialize + DeserializeOwned> Sessions<T> {
     /// Returns all pairs, in key order.
     pub fn export(&self, prefix: u8) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let heads = self.open.iter().map(|(id, session)| (session_key(*id), session.head()));
-        let writes = self.open.iter().flat_map(|(id, session)| {
+        let heads = in_order(&self.open)
+            .into_iter()
+            .map(|(id, session)| (session_key(*id), session.head()));
+        let writes = in_order(&self.open).into_iter().flat_map(|(id, session)| {
             session.replies.iter().map(|(number, reply)| (write_key(*id, *number), reply.encode()))
         });
         let ended = self.ended.oldest_first.iter().map(ended_pair);
@@ -300,7 +340,7 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
         }
 
         for id in std::mem::take(&mut self.changed) {
-            let Some(session) = self.open.get_mut(&id) else { continue };
+            let Some(session) = self.open.get_mut(&id).map(Arc::make_mut) else { continue };
             session.is_stored = true;
             change(session_key(id), Some(session.head()));
             for (sequence, reply) in
@@ -340,15 +380,16 @@ impl<T: Serialize + DeserializeOwned> Sessions<T> {
                 let session = Session {
                     last_used: number(value.get(..8)?)?,
                     oldest_known: number(value.get(8..)?)?,
-                    replies: BTreeMap::new(),
+                    replies: BySequence::default(),
                     is_stored: true,
                 };
-                self.open.insert(id(key)?, session);
+                self.open.insert(id(key)?, Arc::new(session));
             }
             (&WRITE, key) => {
                 let (session, sequence) = key.split_at_checked(16)?;
                 let reply = Reply { value: postcard::from_bytes(value).ok()?, is_stored: true };
-                self.open.get_mut(&id(session)?)?.replies.insert(number(sequence)?, reply);
+                let session = Arc::make_mut(self.open.get_mut(&id(session)?)?);
+                session.replies.insert(number(sequence)?, reply);
             }
             (&ENDED, key) => {
                 self.ended.push(number(key)?, id(value)?);
@@ -429,6 +470,22 @@ mod tests {
         assert_eq!(table.find(name(2, 2)), Known::SessionEnded { at: Lsn(4) });
         assert_eq!(table.find(name(4, 1)), Known::New);
         assert!(!table.may_be_forgotten(name(4, 1)));
+    }
+
+    #[test]
+    fn a_restart_does_not_change_which_sessions_end() {
+        let limits = SessionLimits { writes_per_client: 2, clients: 8 };
+        let mut running = Sessions::default();
+        let mut restarted = Sessions::default();
+        for at in 1..2_000_u64 {
+            let session = at / 5 + xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()) % 12;
+            running.insert(name(session.into(), at), Lsn(at), at, limits);
+            restarted.insert(name(session.into(), at), Lsn(at), at, limits);
+
+            restarted = postcard::from_bytes(&postcard::to_vec(&restarted).unwrap()).unwrap();
+            assert_eq!(running.ended.oldest_first, restarted.ended.oldest_first);
+        }
+        assert!(running.ended.oldest_first.len() > 300);
     }
 
     #[test]
