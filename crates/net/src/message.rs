@@ -69,11 +69,14 @@ impl Capabilities {
     /// connection when that replica opens, even if requests are under way.
     pub const STAND_IN: u64 = 2;
 
+    /// Optional feature: a node of a group accepts several forwarded writes in one request.
+    pub const WRITE_BATCHES: u64 = 4;
+
     /// Capabilities of this version, with the largest block of any log.
     pub const CURRENT: Self = Self {
         protocols: (1, 1),
         required_features: 0,
-        optional_features: Self::READ_INDEX,
+        optional_features: Self::READ_INDEX | Self::WRITE_BATCHES,
         block_formats: (1, 1),
         max_block_bytes: outrigger_wal::internals::format::MAX_BLOCK_BYTES,
     };

@@ -10,6 +10,7 @@ use outrigger_wal::internals::disk::write_private;
 
 use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
+use crate::group::rpc::write_batch::{Answers, ForwardedWrites};
 use crate::host::ownership::{read_marker, write_owner_marker};
 use crate::parts::{ABORT_BATCH, Assembly, PART_BYTES, split};
 use crate::release::{Release, ReleaseRequest, check_release};
@@ -22,6 +23,8 @@ pub fn requests() -> Vec<Format> {
     vec![
         Format::derived::<NodeRequest>("node_request"),
         Format::derived::<NodeResponse>("node_response"),
+        Format::derived::<ForwardedWrites>("forwarded_writes").version(Version::Elsewhere),
+        Format::derived::<Answers>("write_answers").version(Version::Elsewhere),
         Format::derived::<ReleaseRequest>("release_request"),
         Format::derived::<Release>("release_response"),
     ]

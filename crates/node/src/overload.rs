@@ -79,6 +79,10 @@ impl Permit {
         Arc::new(self)
     }
 
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.limit.runtime
+    }
+
     /// Keeps the permit until `work` has ended.
     pub(crate) fn hold_until(self: Arc<Self>, work: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.limit.runtime.clone().spawn(async move {

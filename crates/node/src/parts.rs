@@ -12,10 +12,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use outrigger_replica::internals::batches;
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::{Lsn, Record, RecordFlag};
+use outrigger_wal::{Block, Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
 
 const FIRST: &[u8] = &[1];
@@ -31,13 +31,35 @@ pub(crate) const PART_BYTES: usize = 128 << 10;
 
 /// Returns the batches of a record that is larger than [`PART_BYTES`].
 pub(crate) fn split(record: &[u8]) -> impl Iterator<Item = [&[u8]; 2]> {
-    debug_assert!(record.len() > PART_BYTES);
-    let last = record.len().div_ceil(PART_BYTES) - 1;
-    record.chunks(PART_BYTES).enumerate().map(move |(number, payload)| match number {
-        0 => [FIRST, payload],
-        _ if number == last => [LAST, payload],
-        _ => [MIDDLE, payload],
-    })
+    let (first, rest) = record.split_at(PART_BYTES);
+    split_after(first, rest)
+}
+
+/// As [`split`], for a record whose first part lies apart from the rest.
+pub(crate) fn split_after<'a>(
+    first: &'a [u8],
+    rest: &'a [u8],
+) -> impl Iterator<Item = [&'a [u8]; 2]> {
+    debug_assert!(first.len() == PART_BYTES && !rest.is_empty());
+    let parts = rest.len().div_ceil(PART_BYTES);
+    let later = (1..)
+        .zip(rest.chunks(PART_BYTES))
+        .map(move |(number, payload)| [if number == parts { LAST } else { MIDDLE }, payload]);
+    std::iter::once([FIRST, first]).chain(later)
+}
+
+/// Returns the records of blocks as they were logged, without the voids.
+pub(crate) fn records_of(blocks: &[Block]) -> Result<Vec<Record>, StoreError> {
+    let mut records = Vec::new();
+    for block in blocks {
+        for record in block.records().map_err(StoreError::other)? {
+            let record = record.map_err(StoreError::other)?;
+            if record.flag != RecordFlag::Void {
+                records.push(record);
+            }
+        }
+    }
+    Ok(records)
 }
 
 pub(crate) fn is_last_part(batch: &[Record]) -> bool {
@@ -51,14 +73,31 @@ pub(crate) enum Logged {
     InParts { lsn: Lsn, end: Lsn, payloads: Vec<Bytes> },
 }
 
-impl From<Logged> for Record {
-    fn from(logged: Logged) -> Self {
-        match logged {
-            Logged::Whole(record) => record,
-            Logged::InParts { lsn, end, payloads } => {
-                Self { lsn, end, flag: RecordFlag::Record, body: payloads.concat().into() }
+impl Logged {
+    /// Returns how much memory it takes to join the parts.
+    pub(crate) fn bytes_in_parts(&self) -> usize {
+        match self {
+            Self::Whole(_) => 0,
+            Self::InParts { payloads, .. } => payloads.iter().map(Bytes::len).sum(),
+        }
+    }
+
+    /// Joins the parts in memory that it takes from `buffer`.
+    pub(crate) fn join_in(self, buffer: &mut BytesMut) -> Record {
+        buffer.reserve(self.bytes_in_parts());
+        match self {
+            Self::Whole(record) => record,
+            Self::InParts { lsn, end, payloads } => {
+                payloads.iter().for_each(|payload| buffer.extend_from_slice(payload));
+                Record { lsn, end, flag: RecordFlag::Record, body: buffer.split().freeze() }
             }
         }
+    }
+}
+
+impl From<Logged> for Record {
+    fn from(logged: Logged) -> Self {
+        logged.join_in(&mut BytesMut::new())
     }
 }
 
@@ -70,6 +109,10 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
+    pub(crate) const fn is_incomplete(&self) -> bool {
+        self.start.is_some()
+    }
+
     /// Returns whether a batch is a later part of a record whose first part was not pushed. Only a
     /// reader that has begun inside a record meets one.
     pub(crate) fn lacks_start_of(&self, batch: &[Record]) -> bool {

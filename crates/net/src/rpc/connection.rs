@@ -4,7 +4,7 @@
 //! When the connection closes, every pending request fails. If the network path goes silent while a
 //! response is outstanding, the connection closes as soon as an alternative address answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of keepalives on a connection without requests.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// No further requests are collected for a write that has this many.
+const MAX_BATCH_REQUESTS: usize = 128;
+
 /// A TCP socket, or TLS over one.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -60,7 +63,7 @@ pub struct RpcTarget {
 #[derive(Debug)]
 pub struct RpcConnection {
     instance: InstanceId,
-    is_stand_in: bool,
+    features: u64,
     target: RpcTarget,
     tls: Option<Tls>,
     shared: Arc<Shared>,
@@ -112,7 +115,7 @@ impl RpcConnection {
         tls: Option<&Tls>,
         idle_timeout: Duration,
     ) -> Result<Self, RpcError> {
-        let Welcomed { mut connection, envelope, instance, is_stand_in, address } =
+        let Welcomed { mut connection, envelope, instance, features, address } =
             timeout(HANDSHAKE_TIMEOUT, handshake(target, tls, idle_timeout))
                 .await
                 .map_err(|_| RpcError::HandshakeTimeout { limit: HANDSHAKE_TIMEOUT })??;
@@ -136,7 +139,7 @@ impl RpcConnection {
                 .abort_handle();
         let mut rpc = Self {
             instance,
-            is_stand_in,
+            features,
             target: target.clone(),
             tls: tls.cloned(),
             shared,
@@ -159,10 +162,9 @@ impl RpcConnection {
         self.instance
     }
 
-    /// Returns whether the server only stands in for a replica that is not open. See
-    /// [`Capabilities::STAND_IN`].
-    pub const fn is_stand_in(&self) -> bool {
-        self.is_stand_in
+    /// Returns whether the server has an optional feature, such as [`Capabilities::STAND_IN`].
+    pub const fn has_feature(&self, feature: u64) -> bool {
+        self.features & feature != 0
     }
 
     /// Closes the connection if a response is due, the server is silent, and one of these addresses
@@ -280,7 +282,7 @@ struct Welcomed {
     /// The envelope of all further messages.
     envelope: Envelope,
     instance: InstanceId,
-    is_stand_in: bool,
+    features: u64,
     address: String,
 }
 
@@ -325,8 +327,8 @@ async fn handshake(
         Message::Welcome { from, capabilities, .. } => {
             check_names(target, answer.envelope.cluster, from)?;
             let envelope = Envelope { session: sent.session, ..answer.envelope };
-            let is_stand_in = capabilities.optional_features & Capabilities::STAND_IN != 0;
-            Ok(Welcomed { connection, envelope, instance: from, is_stand_in, address })
+            let features = capabilities.optional_features;
+            Ok(Welcomed { connection, envelope, instance: from, features, address })
         }
         Message::Refuse { reason, text } => Err(RpcError::Refused { reason, text }),
         _ => Err(RpcError::UnexpectedAnswer),
@@ -475,13 +477,21 @@ async fn write_requests(
     mut queue: mpsc::UnboundedReceiver<Bytes>,
     keepalive: Bytes,
 ) {
+    let mut heads = VecDeque::new();
     loop {
-        let head = match timeout(KEEPALIVE_INTERVAL, queue.recv()).await {
-            Ok(Some(head)) => head,
+        match timeout(KEEPALIVE_INTERVAL, queue.recv()).await {
+            Ok(Some(head)) => heads.push_back(head),
             Ok(None) => return,
-            Err(_) => keepalive.clone(),
-        };
-        if let Err(error) = writer.send(head, Vec::new()).await {
+            Err(_) => heads.push_back(keepalive.clone()),
+        }
+
+        // A system call for each request would cost both sides more than the request itself.
+        // Where several have come together, the tasks that are ready may bring more.
+        while heads.len() < MAX_BATCH_REQUESTS && !queue.is_empty() {
+            heads.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+            tokio::task::yield_now().await;
+        }
+        if let Err(error) = writer.send_pieces(&mut heads).await {
             return shared.close(error.into());
         }
     }

@@ -230,7 +230,7 @@ impl ClientHandle {
     fn respond_in_parts(&self, op: u64, body: Vec<Bytes>) {
         match encode_response(&self.envelope, op, body) {
             Ok((head, body)) => {
-                if self.outbox.try_send(head, body).is_err() {
+                if self.outbox.try_respond(head, body).is_err() {
                     // The client does not read its answers.
                     self.outbox.close();
                 }

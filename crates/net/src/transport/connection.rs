@@ -205,7 +205,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 
     /// Sends `pieces` one after the other, and removes what was sent.
-    pub(super) async fn send_pieces(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<(), Error> {
+    pub(crate) async fn send_pieces(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<(), Error> {
         loop {
             while pieces.front().is_some_and(Bytes::is_empty) {
                 pieces.pop_front();

@@ -233,6 +233,7 @@ impl<W: ConnectionObserver> Task<'_, W> {
             }
 
             let is_request = matches!(frame.message, Message::Request { .. });
+            self.shared.unanswered.fetch_add(is_request.into(), Ordering::Relaxed);
             self.deliver(frame, &window).await;
             if is_request {
                 requests += 1;

@@ -1,7 +1,8 @@
 //! Send queue of one connection, bounded in bytes and filled from any thread.
 //!
 //! If the queue is empty, the calling thread writes a small frame directly to the socket, because
-//! waking the connection's task can take longer than an fsync.
+//! waking the connection's task can take longer than an fsync. Responses are left to the task while
+//! many others are due, so that they share a system call.
 //!
 //! Frames are sent whole and in the order of the calls. After an [`OutboxFull`] error, one
 //! `Writable` event follows when there is space. A frame larger than the whole window is sent
@@ -31,6 +32,8 @@ use crate::peer_identity::PeerIdentity;
 const MAX_INLINE_BYTES: u64 = 64 * 1024;
 /// Largest number of buffers in such a frame.
 const MAX_INLINE_SLICES: usize = 16;
+/// The most requests that may be unanswered while the calling thread writes a response itself.
+const MAX_INLINE_REQUESTS: u64 = 4;
 
 /// The outbox has no space for the frame; a `Writable` event will follow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -84,10 +87,21 @@ impl Outbox {
     /// [`OutboxFull`] if the window has no space for the frame; nothing was queued.
     pub fn try_send(&self, head: Bytes, body: Vec<Bytes>) -> Result<(), OutboxFull> {
         self.shared.mark_active();
-        self.queue(head, body)
+        self.queue(head, body, Delivery::Inline)
     }
 
-    fn queue(&self, head: Bytes, body: Vec<Bytes>) -> Result<(), OutboxFull> {
+    /// As [`Self::try_send`], for the response to a request of this connection.
+    pub(crate) fn try_respond(&self, head: Bytes, body: Vec<Bytes>) -> Result<(), OutboxFull> {
+        self.shared.mark_active();
+        let unanswered = &self.shared.unanswered;
+        let count_down = |count: u64| count.checked_sub(1);
+        match unanswered.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down) {
+            Ok(count) if count > MAX_INLINE_REQUESTS => self.queue(head, body, Delivery::Batched),
+            _ => self.queue(head, body, Delivery::Inline),
+        }
+    }
+
+    fn queue(&self, head: Bytes, body: Vec<Bytes>, delivery: Delivery) -> Result<(), OutboxFull> {
         let bytes = body.iter().fold(head.len(), |sum, piece| sum.saturating_add(piece.len()));
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         let mut state = self.shared.lock();
@@ -100,7 +114,8 @@ impl Outbox {
         }
 
         let mut frame = OutgoingFrame { head, body, bytes };
-        if state.bytes == 0 && !state.writing && state.send_inline(&mut frame) {
+        let is_idle = state.bytes == 0 && !state.writing;
+        if delivery == Delivery::Inline && is_idle && state.send_inline(&mut frame) {
             return Ok(());
         }
 
@@ -164,6 +179,14 @@ impl Outbox {
     }
 }
 
+/// Who writes a small frame to an idle socket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Inline,
+    /// The task, together with the frames that are queued until it runs.
+    Batched,
+}
+
 /// Shortest interval between the keepalives of a [`ProgressNotifier`].
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -201,6 +224,8 @@ pub(super) struct Shared {
     pub(super) created_at: Instant,
     /// Time of the last message other than a keepalive, in milliseconds since `created_at`.
     last_active: AtomicU64,
+    /// The number of requests that have arrived, and have no response yet.
+    pub(super) unanswered: AtomicU64,
     /// Set before the first event, or never.
     pub(super) peer_identity: OnceLock<PeerIdentity>,
     state: Mutex<State>,
@@ -301,6 +326,7 @@ impl Shared {
             window_bytes,
             created_at: Instant::now(),
             last_active: AtomicU64::new(0),
+            unanswered: AtomicU64::new(0),
             peer_identity: OnceLock::new(),
             state: Mutex::default(),
             to_send: Notify::new(),
@@ -363,7 +389,7 @@ impl Shared {
         drop(state);
         if let Some(head) = head {
             // If the queue is full, the peer is not reading anyway.
-            Outbox::new(Arc::clone(self)).queue(head, Vec::new()).ok();
+            Outbox::new(Arc::clone(self)).queue(head, Vec::new(), Delivery::Inline).ok();
         }
     }
 
@@ -372,7 +398,7 @@ impl Shared {
         let head = self.lock().progress_keepalive.clone();
         if let Some(head) = head {
             // If the queue is full, the peer is not reading anyway.
-            Outbox::new(Arc::clone(self)).queue(head, Vec::new()).ok();
+            Outbox::new(Arc::clone(self)).queue(head, Vec::new(), Delivery::Inline).ok();
         }
     }
 

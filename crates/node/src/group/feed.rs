@@ -1,7 +1,8 @@
 //! The change feed: committed commands, read from the log of this node.
 //!
-//! A feed reads the log's files without registering with the replica. It therefore adds no work to
-//! a write, and a slow subscriber delays neither commits nor the recycling of the log.
+//! A feed reads the log without registering with the replica, so a slow subscriber delays neither
+//! commits nor the recycling of the log. One that keeps up finds the blocks in memory, and needs no
+//! other thread.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,20 +11,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_core::Stream;
 use outrigger_replica::Replica;
-use outrigger_replica::internals::{
-    BlockRange, ReplicaSource, TransferResponse, batches, read_blocks,
-};
-use outrigger_wal::{Block, BlockError, Lsn, Record, RecordFlag};
+use outrigger_replica::internals::batches;
+use outrigger_wal::{Block, Lsn, Record};
 use tokio::time::{Instant, timeout};
 
 use super::replica::running::Running;
 use super::{Node, blocking_task};
 use crate::node_core::Timeouts;
 use crate::overload::Permit;
-use crate::parts::{Assembly, is_last_part};
+use crate::parts::{Assembly, is_last_part, records_of};
 use crate::process::on_runtime;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
@@ -70,11 +68,10 @@ struct Scan {
 }
 
 impl Scan {
-    /// Begins with the segment of `at`, or with the log if that is later. Bytes within a command
-    /// may look like a block, so reading starts at a known block boundary.
-    fn from_segment_of(at: Lsn, replica: &Replica) -> Self {
-        let segment = Lsn(at.0 - at.0 % replica.identity().segment_bytes);
-        let start = segment.max(replica.log_start());
+    /// Begins shortly before `at`, or with the log if that is later. Bytes within a command may look
+    /// like a block, so reading starts at a known block boundary.
+    fn before(at: Lsn, replica: &Replica) -> Self {
+        let start = replica.block_start_before(at);
         Self { start, block: start, assembly: Assembly::default() }
     }
 }
@@ -177,10 +174,19 @@ async fn next_batch<S: ReplicatedState>(
         };
         let Some(running) = node.shared.running() else { continue };
 
+        if let Some(blocks) = quick_blocks(&running, &from) {
+            let batch = read_batch(&running, from, Some(blocks));
+            drop(running);
+
+            // A subscriber that never catches up would otherwise keep its thread for itself.
+            tokio::task::coop::consume_budget().await;
+            return batch;
+        }
+
         // A strong reference in a feed that nobody polls would keep the store from being rebuilt.
         let source = Arc::downgrade(&running);
         let position = from.clone();
-        let batch = blocking_task(move || read_batch(&running, position)).await;
+        let batch = blocking_task(move || read_batch(&running, position, None)).await;
 
         // A node closes its replica without waiting for feeds, so an error from a closed replica
         // does not mean that the log is corrupt. On the next pass, `changed` waits for a new
@@ -220,10 +226,20 @@ async fn staleness<S: ReplicatedState>(node: &Node<S>) -> Error {
     }
 }
 
-/// Reads and decodes the next applied commands. This blocks on the disk.
+/// Returns the next blocks if decoding them waits for neither the disk nor the store, and is quick.
+fn quick_blocks<S: ReplicatedState>(running: &Running<S>, from: &Position) -> Option<Vec<Block>> {
+    let scan = from.scan.as_ref().filter(|scan| !scan.assembly.is_incomplete())?;
+    if S::replies(&running.store).latest_skipped() > from.seen {
+        return None;
+    }
+    running.member.replica().blocks_in_memory(scan.block)
+}
+
+/// Decodes the next applied commands. Unless it is given their blocks, this blocks on the disk.
 fn read_batch<S: ReplicatedState>(
     running: &Running<S>,
     Position { seen, scan }: Position,
+    blocks: Option<Vec<Block>>,
 ) -> Result<Batch<S::Command>, Error> {
     let replica = running.member.replica();
     let start = replica.log_start();
@@ -232,8 +248,19 @@ fn read_batch<S: ReplicatedState>(
     }
 
     let scan = scan.filter(|scan| scan.block >= start);
-    let mut scan = scan.unwrap_or_else(|| Scan::from_segment_of(seen, replica));
-    let logged = read_records(running, &mut scan.block)?;
+    let mut scan = scan.unwrap_or_else(|| Scan::before(seen, replica));
+    let applied = replica.applied_lsn();
+    let mut blocks = match blocks {
+        Some(blocks) => blocks,
+        None => replica.read_blocks(scan.block).map_err(|error| match error {
+            outrigger_wal::Error::Recycled { .. } => not_retained(seen),
+            error => unreadable(scan.block, error),
+        })?,
+    };
+
+    blocks.retain(|block| block.end() <= applied);
+    let logged = records_of(&blocks).map_err(|error| unreadable(scan.block, error))?;
+    scan.block = blocks.last().map_or(scan.block, Block::end);
 
     let mut records = Vec::new();
     for batch in batches(&logged, Lsn::ZERO)? {
@@ -247,14 +274,18 @@ fn read_batch<S: ReplicatedState>(
                 return Err(not_retained(seen));
             }
             let earlier = Lsn(scan.start.0.saturating_sub(end.since(scan.start)));
-            let next = Position { seen, scan: Some(Scan::from_segment_of(earlier, replica)) };
+            let next = Position { seen, scan: Some(Scan::before(earlier, replica)) };
             return Ok(Batch { commands: VecDeque::new(), next });
         }
     }
 
     // A retried named write may be logged twice, and only the store knows which record it skipped.
-    let ends: Vec<_> = records.iter().map(|record| record.end).collect();
-    let skipped = S::were_skipped(&running.store, &ends).ok_or_else(|| not_retained(seen))?;
+    let skipped = if S::replies(&running.store).latest_skipped() > seen {
+        let ends: Vec<_> = records.iter().map(|record| record.end).collect();
+        S::were_skipped(&running.store, &ends).ok_or_else(|| not_retained(seen))?
+    } else {
+        vec![false; records.len()]
+    };
 
     let mut commands = VecDeque::new();
     for (record, is_skipped) in records.iter().zip(skipped) {
@@ -264,63 +295,6 @@ fn read_batch<S: ReplicatedState>(
         }
     }
     Ok(Batch { commands, next: Position { seen: seen.max(scan.block), scan: Some(scan) } })
-}
-
-/// Returns the records of the next applied blocks, and moves `at` past those blocks.
-fn read_records<S: ReplicatedState>(
-    running: &Running<S>,
-    at: &mut Lsn,
-) -> Result<Vec<Record>, Error> {
-    let mut records = Vec::new();
-    for block in applied_blocks(running, *at)? {
-        for record in block.records().map_err(|error| unreadable(*at, error))? {
-            let record = record.map_err(|error| unreadable(*at, error))?;
-            if record.flag != RecordFlag::Void {
-                records.push(record);
-            }
-        }
-        *at = block.end();
-    }
-    Ok(records)
-}
-
-/// Reads a batch of applied blocks, starting with the block at `from`.
-fn applied_blocks<S: ReplicatedState>(
-    running: &Running<S>,
-    from: Lsn,
-) -> Result<Vec<Block>, Error> {
-    let replica = running.member.replica();
-    let mut source = ReplicaSource::new(replica.clone(), Arc::clone(&running.store) as _);
-    let to = replica.status().applied;
-    let log = replica.identity().log;
-
-    // A large block arrives in several parts, which accumulate here.
-    let mut partial = Bytes::new();
-    let mut blocks = Vec::new();
-    while blocks.is_empty() && from < to {
-        let range = BlockRange { from, skip: partial.len().try_into().unwrap_or(u32::MAX), to };
-        let parts = match read_blocks(&mut source, range) {
-            TransferResponse::Blocks { bytes, .. } if !bytes.is_empty() => bytes,
-            TransferResponse::Blocks { unreadable: block, .. } => {
-                let cause = block.map_or("it ends there".into(), |block| block.cause);
-                return Err(unreadable(from, cause));
-            }
-            _ => return Err(not_retained(from)),
-        };
-
-        for part in parts {
-            let at = blocks.last().map_or(from, Block::end);
-            let stored = Bytes::from([std::mem::take(&mut partial), part].concat());
-            match Block::open(stored.clone(), at, log) {
-                Ok(block) => blocks.push(block),
-                Err(BlockError::TooShort { .. }) => partial = stored,
-                // The segment was recycled during the read, so this is not corruption.
-                Err(_) if at < replica.log_start() => return Err(not_retained(at)),
-                Err(error) => return Err(unreadable(at, error)),
-            }
-        }
-    }
-    Ok(blocks)
 }
 
 fn too_many_feeds() -> Error {

@@ -8,6 +8,7 @@
 //! decisions, and [`crate::handle`] serves reads and guards.
 //!
 //! - `control` steps the core and carries out its actions.
+//! - `write` takes a write to this node's log, or to the primary.
 //! - `replica` opens, closes and rebuilds the node's replica.
 //! - `rpc` answers other nodes, and forwards requests to the primary.
 //! - `storage` manages the data directory and the archive.
@@ -38,33 +39,31 @@ pub(crate) mod rpc;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod write;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use outrigger_replica::ReadLevel;
 use outrigger_replica::internals::RequestPort;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_wal::Lsn;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use self::control::inbox::Inbox;
 use self::local_node::LocalNode;
 use self::replica::lifecycle;
 use self::replica::running::Running;
 use self::rpc::forwarding::Forwarder;
+use self::rpc::read_index::ReadIndexRounds;
+use self::rpc::write_batch::WriteBatches;
 use self::storage::directory;
 use crate::ErrorKind;
 use crate::error::Error;
-use crate::handle::{
-    Owner, PrimaryGuard, StateHandle, WriteOptions, Written, no_replica, write_with_retries,
-};
+use crate::handle::{PrimaryGuard, StateHandle, WriteOptions, Written, no_replica};
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
-use crate::process::{TaskThread, blocking_task, on_runtime};
+use crate::process::{TaskThread, blocking_task};
 use crate::state_machine::ReplicatedState;
-use crate::state_machine::write::{Attempt, Origin, Write, admit_command};
 
 pub use self::admin::members::{MemberKind, MemberStatus};
 #[cfg(feature = "clap")]
@@ -136,6 +135,8 @@ struct Shared<S: ReplicatedState> {
     /// Interrupts whatever would keep the node from closing.
     closing: watch::Sender<bool>,
     forwarder: Arc<Forwarder>,
+    write_batches: Arc<WriteBatches>,
+    read_index: Arc<ReadIndexRounds>,
     /// Runs the tasks of the node, even while the embedder's runtime is busy.
     control: TaskThread,
 }
@@ -227,12 +228,19 @@ impl<S: ReplicatedState> Node<S> {
         let port = port::bind(&mut config)?;
         let local = Arc::new(LocalNode::new(config, files, port, inbox, &runtime)?);
 
+        let forwarder = Arc::new(Forwarder::new(control.handle().clone(), local.tls().cloned()));
         let shared = Arc::new(Shared {
             options,
             running: RwLock::default(),
             requests: Mutex::default(),
             closing: watch::Sender::new(false),
-            forwarder: Arc::new(Forwarder::new(control.handle().clone(), local.tls().cloned())),
+            write_batches: WriteBatches::new(
+                Arc::clone(&local),
+                Arc::clone(&forwarder),
+                S::CODEC.encoding,
+            ),
+            forwarder,
+            read_index: Arc::default(),
             local,
             control,
         });
@@ -295,7 +303,7 @@ impl<S: ReplicatedState> Node<S> {
     /// If the future is dropped, the command may or may not take effect. It counts against
     /// [`NodeConfig::max_pending_writes`] until it is applied or lost.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        Ok(self.write_with(command, WriteOptions::new()).await?.reply)
+        Ok(self.shared.write(command, &const { WriteOptions::new() }, None).await?.reply)
     }
 
     /// As [`Node::write`], with options. It also returns a read token. A read with that token sees
@@ -308,7 +316,7 @@ impl<S: ReplicatedState> Node<S> {
         command: S::Command,
         options: WriteOptions,
     ) -> Result<Written<S::Reply>, WriteError> {
-        on_runtime(self.shared.runtime(), pin!(self.shared.write(command, options, None))).await
+        self.shared.write(command, &options, None).await
     }
 
     /// Begins a client session, whose writes take effect at most once. Short for
@@ -441,53 +449,6 @@ impl<S: ReplicatedState> Node<S> {
 impl<S: ReplicatedState> Shared<S> {
     fn running(&self) -> Option<Arc<Running<S>>> {
         self.running.read().clone()
-    }
-
-    /// Writes locally if this node is the primary, and forwards the command otherwise.
-    ///
-    /// A guard passes its epoch as `only_in`. Its write is never forwarded, because the caller
-    /// decided on it as the primary of that epoch.
-    async fn write(
-        &self,
-        command: S::Command,
-        WriteOptions { name, required_version, execution, waits_for_local_apply }: WriteOptions,
-        only_in: Option<Epoch>,
-    ) -> Result<Written<S::Reply>, WriteError> {
-        if waits_for_local_apply && self.local.status.borrow().role == NodeRole::Witness {
-            let reason = "this node is a witness, which applies no commands".to_owned();
-            return Err(WriteError::NotWritten { reason });
-        }
-
-        let LocalNode { config, writes, .. } = &*self.local;
-        let (command, permit) = admit_command::<S>(command, config.max_command_bytes, writes)?;
-        let own = Write { command: &command, name, origin: Origin::Own, permit: &permit };
-        let deadline = Instant::now() + config.write_timeout;
-
-        write_with_retries(name, deadline, writes, || async move {
-            if let Some(running) = self.running()
-                && let Some(epoch) = running.serving_epoch()
-                && only_in.is_none_or(|only| only == epoch)
-            {
-                return Ok(running.write(epoch, own, required_version, deadline, execution).await);
-            }
-            if only_in.is_some() {
-                return Err(WriteError::EpochEnded);
-            }
-            if let Err(error) = self.check_open() {
-                return Err(WriteError::Closed { reason: error.to_string() });
-            }
-
-            // Boxed, because this large future would otherwise be part of every write.
-            Box::pin(async move {
-                let attempt = self.forward_write(own, required_version, deadline).await;
-                if waits_for_local_apply && let Attempt::Replied(_, token) = attempt {
-                    self.wait_for_local_apply(token, deadline).await?;
-                }
-                Ok(attempt)
-            })
-            .await
-        })
-        .await
     }
 }
 

@@ -1,7 +1,4 @@
 //! Connects a [`StateHandle`](crate::StateHandle) to the replica of a node.
-//!
-//! For a linearizable read, a mirror asks its primary how far the log is committed, and waits until
-//! it has applied that much (ReadIndex, section 6.4 of Ongaro's dissertation on Raft).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,7 +8,6 @@ use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use super::rpc::protocol::{NodeRequest, NodeResponse};
 use super::{NodeRole, Shared, WriteError, WriteOptions, Written};
 use crate::handle::{BoxFuture, OpenState, Owner, PATIENT_INTERVAL};
 use crate::overload::Limit;
@@ -99,7 +95,7 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         command: S::Command,
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<Written<S::Reply>, WriteError>> {
-        Box::pin(self.write(command, options, Some(epoch)))
+        Box::pin(async move { self.write(command, &options, Some(&epoch)).await })
     }
 
     fn committed(&self, deadline: Instant) -> BoxFuture<'_, Result<Lsn, Error>> {
@@ -149,33 +145,6 @@ impl<S: ReplicatedState> Shared<S> {
                 Err(WriteError::NotAppliedLocally { token, reason: error.cause().to_owned() })
             }
         }
-    }
-
-    async fn ask_read_index(&self, deadline: Instant) -> Result<ReadToken, Error> {
-        let request = NodeRequest::ReadIndex;
-        let reason = match self.forwarder.forward(&self.local, &request, deadline, None).await {
-            NodeResponse::ReadIndex(token) => return Ok(token.into()),
-            NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason) => reason,
-            NodeResponse::Overloaded => "too many reads are waiting on it".to_owned(),
-            _ => "the primary sent an unexpected answer".to_owned(),
-        };
-
-        let message = format!("no primary has confirmed what is committed: {reason}");
-        Err(Error::new(ErrorKind::Unreachable, message))
-    }
-}
-
-/// Answers [`NodeRequest::ReadIndex`]. The answer includes the epoch, because a mirror whose log
-/// has diverged could reach the same LSN with different records.
-pub(super) async fn read_index(replica: &Replica, limit: Duration) -> NodeResponse {
-    let end = match replica.read_index(limit).await {
-        Ok(end) => end,
-        Err(error) => return NodeResponse::NotWritten(error.to_string()),
-    };
-
-    match replica.epoch_at(end) {
-        Some(epoch) => NodeResponse::ReadIndex(ReadToken { epoch, end }.into()),
-        None => NodeResponse::NotWritten("its log is empty".to_owned()),
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{BoxFuture, OpenState, Owner, StateHandle, WriteOptions, Written, write_with_retries};
 use crate::overload::{Limit, MAX_PENDING_BYTES, MAX_PENDING_READS, MAX_PENDING_WRITES};
 use crate::process::TaskThread;
-use crate::state_machine::write::{MAX_MESSAGE_BYTES, Origin, Wait, Write, admit_command, write};
+use crate::state_machine::write::{MAX_MESSAGE_BYTES, Origin, Wait, Write, admit_command, append};
 use crate::{Error, ErrorKind, ReplicatedState, WriteError};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,14 +103,17 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
             let OpenState { replica, store, appender, .. } = &*self.state;
             let (command, permit) = admit_command::<S>(command, MAX_MESSAGE_BYTES, &self.writes)?;
             let own = Write { command: &command, name, origin: Origin::Own, permit: &permit };
-            let deadline = Instant::now() + TIMEOUT;
+            let wait = Wait::new(SyncLevel::Durable, TIMEOUT, execution);
+            let deadline = wait.deadline;
 
             let attempt = || async move {
                 if replica.serving_epoch() != Some(epoch) {
                     return Err(WriteError::EpochEnded);
                 }
-                let wait = Wait { level: SyncLevel::Durable, deadline, execution };
-                Ok(write::<S>(appender, store, epoch, SystemTime::now(), own, wait).await)
+                Ok(match append::<S>(appender, store, epoch, SystemTime::now(), own, deadline) {
+                    Ok(logged) => logged.reply(replica, wait).await,
+                    Err(attempt) => attempt,
+                })
             };
             write_with_retries(name, deadline, &self.writes, attempt).await
         })

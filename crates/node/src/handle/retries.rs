@@ -15,7 +15,7 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, 
     name: Option<WriteName>,
     deadline: Instant,
     writes: &Limit,
-    attempt: impl Fn() -> F,
+    mut attempt: impl FnMut() -> F,
 ) -> Result<Written<R>, WriteError> {
     let mut may_be_written = false;
     loop {

@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 
 use super::entry::MAX_HEAD_BYTES;
 use crate::overload::Permit;
-use crate::parts::{self, ABORT_BATCH};
+use crate::parts::ABORT_BATCH;
 use crate::process::{blocking_task, in_task};
 
 /// A larger record is split even if the segments allow it, so that it is checked and copied on a
@@ -61,6 +61,12 @@ pub(super) struct Unapplied {
 impl Unapplied {
     pub(super) const fn new(commit: PendingCommit, write_permit: Arc<Permit>) -> Self {
         Self { commit, write_permit: Some(write_permit) }
+    }
+
+    /// As [`PendingCommit::applied_soon`].
+    pub(super) async fn applied_soon(&self) -> bool {
+        let Some(permit) = &self.write_permit else { return false };
+        self.commit.applied_soon(permit.runtime()).await
     }
 
     /// Notes that the command was applied, or that its epoch has ended.
@@ -157,19 +163,19 @@ impl CommandAppender {
         in_task(&Handle::current(), wait_and_work).await
     }
 
-    /// Appends a record in parts, and returns the commit of the last one. This blocks, but not past
-    /// the deadline.
-    pub(super) fn append_in_parts(
+    /// Appends the batches of a record in parts, and returns the commit of the last one. This blocks,
+    /// but not past the deadline.
+    pub(super) fn append_in_parts<'a>(
         &self,
         permit: LargeCommandPermit,
         epoch: Epoch,
-        record: &[u8],
+        parts: impl Iterator<Item = [&'a [u8]; 2]>,
         deadline: Instant,
     ) -> Result<PendingCommit, AppendError> {
         let (sender, queued) = mpsc::channel();
         *self.queue.write() = Some(sender);
 
-        let last_part = self.append_parts(epoch, record, deadline);
+        let last_part = self.append_parts(epoch, parts, deadline);
 
         // ORDER: the lock is held until the queue is empty, so that no later command overtakes it.
         let mut queue = self.queue.write();
@@ -188,14 +194,14 @@ impl CommandAppender {
         last_part
     }
 
-    fn append_parts(
+    fn append_parts<'a>(
         &self,
         epoch: Epoch,
-        record: &[u8],
+        parts: impl Iterator<Item = [&'a [u8]; 2]>,
         deadline: Instant,
     ) -> Result<PendingCommit, AppendError> {
         let mut latest = None;
-        for part in parts::split(record) {
+        for part in parts {
             if let Some(previous) = &latest {
                 self.wait_for_room(previous, deadline)?;
             }

@@ -13,7 +13,8 @@ use postcard::{DecodeError, DeserializerError, SerializerError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::encoding::decode_cbor_message;
+use super::byte_runs::ByteSequences;
+use super::encoding::{Complete, decode_cbor_message};
 use super::fingerprint::message_fingerprint;
 use super::layout::{CommandLayout, Order, is_self_describing};
 use super::strict::Pass;
@@ -193,16 +194,14 @@ impl<T: Serialize + DeserializeOwned> MessageCodec<T> {
     const fn new(encoding: CommandEncoding) -> Self {
         match encoding {
             CommandEncoding::Postcard => Self {
-                encode: |message| {
-                    encode_faithfully(message, encode_postcard, decode_postcard::<T, true>)
-                },
+                encode: |message| encode_faithfully(message, through_postcard),
                 decode: decode_postcard::<T, true>,
                 decode_logged: decode_postcard::<T, false>,
             },
             CommandEncoding::Cbor => Self {
-                encode: |message| encode_faithfully(message, encode_cbor, decode_cbor::<T, true>),
-                decode: decode_cbor::<T, true>,
-                decode_logged: decode_cbor::<T, false>,
+                encode: |message| encode_faithfully(message, through_cbor),
+                decode: |bytes| Ok(decode_cbor::<T, true>(bytes)?.state),
+                decode_logged: |bytes| Ok(decode_cbor::<T, false>(bytes)?.state),
             },
         }
     }
@@ -227,16 +226,17 @@ impl<T> MessageCodec<T> {
     }
 }
 
+/// The bytes of a message, and what they are decoded as.
+type RoundTrip<T> = Result<(Vec<u8>, T), MessageError>;
+
 fn encode_faithfully<T: Serialize + DeserializeOwned>(
     message: &T,
-    encode: fn(&T) -> Result<Vec<u8>, MessageError>,
-    decode: fn(&[u8]) -> Result<T, MessageError>,
+    round_trip: fn(&T) -> RoundTrip<T>,
 ) -> Result<Vec<u8>, MessageError> {
     // ORDER: the fingerprint refuses a value that is deep enough to overflow the encoder's stack.
     let written = message_fingerprint(message)
         .map_err(|error| MessageError::Unserializable(error.to_string()))?;
-    let bytes = encode(message)?;
-    let copy = decode(&bytes)?;
+    let (bytes, copy) = round_trip(message)?;
 
     // Serde does not say which variant of an untagged enum it writes. Other enums, such as `Cow`,
     // may come back as another variant with the same meaning.
@@ -248,12 +248,14 @@ fn encode_faithfully<T: Serialize + DeserializeOwned>(
     Ok(bytes)
 }
 
-fn encode_postcard<T: Serialize>(message: &T) -> Result<Vec<u8>, MessageError> {
+fn through_postcard<T: Serialize + DeserializeOwned>(message: &T) -> RoundTrip<T> {
     // Counting first costs less than growing the buffer, and nothing for a `Vec<u8>`.
     let mut bytes = vec![0; postcard::serialized_size(message)?];
     let written = postcard::to_slice(message, &mut bytes)?.len();
     bytes.truncate(written);
-    Ok(bytes)
+
+    let copy = decode_postcard::<T, true>(&bytes)?;
+    Ok((bytes, copy))
 }
 
 fn decode_postcard<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
@@ -268,16 +270,30 @@ fn decode_postcard<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
     Ok(message)
 }
 
-fn encode_cbor<T: Serialize>(message: &T) -> Result<Vec<u8>, MessageError> {
+fn through_cbor<T: Serialize + DeserializeOwned>(message: &T) -> RoundTrip<T> {
+    let bytes = encode_cbor(message, ByteSequences::Runs)?;
+    let copy = decode_cbor::<T, true>(&bytes)?;
+    if !copy.has_buffered_run {
+        return Ok((bytes, copy.state));
+    }
+
+    let bytes = encode_cbor(message, ByteSequences::Plain)?;
+    let copy = decode_cbor::<T, true>(&bytes)?;
+    Ok((bytes, copy.state))
+}
+
+fn encode_cbor<T: Serialize>(
+    message: &T,
+    sequences: ByteSequences,
+) -> Result<Vec<u8>, MessageError> {
     let mut bytes = Vec::new();
-    ciborium::into_writer(message, &mut bytes)
-        .map_err(|error| MessageError::Cbor(error.to_string()))?;
+    sequences.encode(message, &mut bytes).map_err(|error| MessageError::Cbor(error.to_string()))?;
     Ok(bytes)
 }
 
 fn decode_cbor<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
     mut bytes: &[u8],
-) -> Result<T, MessageError> {
+) -> Result<Complete<T>, MessageError> {
     let message = decode_cbor_message::<T, LIMITS_DEPTH>(&mut bytes)
         .map_err(|error| MessageError::Cbor(error.to_string()))?;
     check_used_up(bytes)?;

@@ -7,7 +7,7 @@
 pub(super) const MAX_LEVELS: u32 = 1024;
 /// Half the stack of an ordinary thread. Large types reach this before [`MAX_LEVELS`], above all in
 /// a build without optimisation.
-const MAX_STACK_BYTES: usize = 1 << 20;
+pub(super) const MAX_STACK_BYTES: usize = 1 << 20;
 /// The stack is measured only below this level, so that ordinary values do not pay for it.
 const UNMEASURED_LEVELS: u32 = 16;
 /// The stack on which a refused value is dropped. Only the pages that are used take memory.
@@ -37,7 +37,7 @@ impl Depth {
     #[cold]
     #[inline(never)]
     fn checked(mut self) -> Result<Self, TooDeep> {
-        let position = std::ptr::from_ref(std::hint::black_box(&self.levels)).addr();
+        let position = stack_position();
         if self.first_position == 0 {
             self.first_position = position;
         }
@@ -48,6 +48,12 @@ impl Depth {
         }
         Ok(self)
     }
+}
+
+/// Returns an address near the top of this thread's stack.
+pub(super) fn stack_position() -> usize {
+    let local = 0_u8;
+    std::ptr::from_ref(std::hint::black_box(&local)).addr()
 }
 
 /// Drops a value that may be too deep for the caller's stack, because dropping recurses too.

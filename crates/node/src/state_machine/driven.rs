@@ -7,9 +7,11 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use outrigger_replica::internals::StoreHooks;
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::{Lsn, Record};
+use parking_lot::Mutex;
 
 use super::maintenance::MaintenanceTracker;
 use crate::parts::{Logged, Reassembly};
@@ -23,6 +25,9 @@ impl<S: StateStore + StoreHooks> DrivenStore for S {}
 pub(super) struct CommandStore {
     store: Arc<dyn StateStore>,
     parts: Reassembly,
+    /// Where large commands are joined. It is kept while they follow each other, because touching
+    /// new memory takes longer than the copy.
+    joined: Mutex<BytesMut>,
     large_command: MaintenanceTracker,
 }
 
@@ -31,12 +36,17 @@ impl CommandStore {
         Self {
             parts: Reassembly::new(&*store),
             store,
+            joined: Mutex::default(),
             large_command: MaintenanceTracker::default(),
         }
     }
 
     fn apply_joined(&self, complete: Vec<Logged>) -> Result<(), StoreError> {
-        let records: Vec<_> = complete.into_iter().map(Record::from).collect();
+        let mut joined = self.joined.lock();
+        joined.reserve(complete.iter().map(Logged::bytes_in_parts).sum());
+        let records: Vec<_> = complete.into_iter().map(|it| it.join_in(&mut joined)).collect();
+        drop(joined);
+
         if records.is_empty() { Ok(()) } else { self.store.apply(&records) }
     }
 }
@@ -44,6 +54,7 @@ impl CommandStore {
 impl StateStore for CommandStore {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         if self.parts.can_bypass(run) {
+            *self.joined.lock() = BytesMut::new();
             return self.store.apply(run);
         }
 

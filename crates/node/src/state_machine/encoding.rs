@@ -10,6 +10,7 @@ use outrigger_replica::StoreError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::byte_runs::ByteSequences;
 use super::fingerprint::fingerprint;
 use super::large_map::abridged;
 use super::lost_fields;
@@ -40,15 +41,17 @@ pub(super) struct Original {
 
 impl Original {
     /// Decodes the state, as [`decode_state`], and checks that it is the one that was encoded.
+    /// Returns how its bytes must be written so that older releases can read it too.
     pub(super) fn read_back<T: Serialize + DeserializeOwned>(
         self,
         encoded: impl Read,
         max_string_bytes: u64,
-    ) -> Result<(), StateError> {
-        let (state, left_out) = abridged(|| decode_state::<T>(encoded, max_string_bytes));
-        let decoded = Self { fingerprint: fingerprint(&state?).map_err(invalid)?, left_out };
+    ) -> Result<ByteSequences, StateError> {
+        let (copy, left_out) = abridged(|| decode::<Complete<T>>(encoded, max_string_bytes));
+        let Complete { state, has_buffered_run, .. } = copy?;
+        let decoded = Self { fingerprint: fingerprint(&state).map_err(invalid)?, left_out };
         if decoded == self {
-            return Ok(());
+            return Ok(if has_buffered_run { ByteSequences::Plain } else { ByteSequences::Runs });
         }
 
         Err(invalid(
@@ -60,12 +63,16 @@ impl Original {
 
 /// Encodes a state. Nothing may depend on the bytes before they have passed
 /// [`Original::read_back`].
-pub(super) fn encode_state(state: &impl Serialize, to: impl Write) -> Result<Original, StateError> {
+pub(super) fn encode_state(
+    state: &impl Serialize,
+    sequences: ByteSequences,
+    to: impl Write,
+) -> Result<Original, StateError> {
     // ORDER: the fingerprint refuses a state that is deep enough to overflow the encoder's stack.
     let (fingerprint, left_out) = abridged(|| fingerprint(state));
     let original = Original { fingerprint: fingerprint.map_err(invalid)?, left_out };
 
-    ciborium::into_writer(state, to).map_err(|error| match error {
+    sequences.encode(state, to).map_err(|error| match error {
         ciborium::ser::Error::Io(cause) => StateError::Io(cause),
         ciborium::ser::Error::Value(reason) => StateError::Invalid(reason),
     })?;
@@ -87,7 +94,7 @@ pub(super) fn decode_stored_state<T: Serialize + DeserializeOwned, R: Read>(
     max_string_bytes: u64,
     reopen: impl Fn() -> io::Result<R>,
 ) -> Result<T, StateError> {
-    let Complete { state, has_buffered } = decode(encoded, max_string_bytes)?;
+    let Complete { state, has_buffered, .. } = decode(encoded, max_string_bytes)?;
     if has_buffered && let Some(name) = lost_fields::find(&state, reopen)? {
         return Err(invalid(format_args!(
             "the state has no field `{name}`, whose value would be lost"
@@ -109,7 +116,7 @@ pub(super) fn decode_earlier_state<T: DeserializeOwned>(
 /// lengths the bytes claim, the memory that this takes is proportional to their number.
 pub(super) fn decode_cbor_message<T: DeserializeOwned, const LIMITS_DEPTH: bool>(
     bytes: &mut &[u8],
-) -> Result<T, StateError> {
+) -> Result<Complete<T>, StateError> {
     // A collection may reserve memory for as many elements as it is told to expect.
     let Extents { longest_string, declared_items } = extents(*bytes)?;
     if declared_items > bytes.len() as u64 {
@@ -119,12 +126,27 @@ pub(super) fn decode_cbor_message<T: DeserializeOwned, const LIMITS_DEPTH: bool>
 }
 
 /// The decoder takes only a type, so these stand for the values of [`UnknownFields`].
-struct Complete<T> {
-    state: T,
+pub(super) struct Complete<T> {
+    pub(super) state: T,
+    /// As [`Pass::has_buffered`].
     has_buffered: bool,
+    /// As [`Pass::has_buffered_run`].
+    pub(super) has_buffered_run: bool,
 }
+
+impl<T> Complete<T> {
+    fn decode<'de, D: Deserializer<'de>>(pass: &Pass, deserializer: D) -> Result<Self, D::Error>
+    where
+        T: Deserialize<'de>,
+    {
+        let state = pass.deserialize(deserializer)?;
+        let has_buffered_run = pass.has_buffered_run();
+        Ok(Self { state, has_buffered: pass.has_buffered(), has_buffered_run })
+    }
+}
+
 struct Partial<T>(T);
-struct Exact<T, const LIMITS_DEPTH: bool>(T);
+struct Exact<T, const LIMITS_DEPTH: bool>(Complete<T>);
 
 impl<'de, T: Deserialize<'de>, const LIMITS_DEPTH: bool> Deserialize<'de>
     for Exact<T, LIMITS_DEPTH>
@@ -132,15 +154,13 @@ impl<'de, T: Deserialize<'de>, const LIMITS_DEPTH: bool> Deserialize<'de>
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let pass = Pass::new(Some(UnknownFields::RefuseUnlessNull));
         let pass = if LIMITS_DEPTH { pass.with_depth_limit() } else { pass };
-        pass.deserialize(deserializer).map(Self)
+        Complete::decode(&pass, deserializer).map(Self)
     }
 }
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Complete<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let pass = Pass::new(Some(UnknownFields::Refuse));
-        let state = pass.deserialize(deserializer)?;
-        Ok(Self { state, has_buffered: pass.has_buffered() })
+        Self::decode(&Pass::new(Some(UnknownFields::Refuse)), deserializer)
     }
 }
 
@@ -218,7 +238,7 @@ fn extents(mut encoded: impl BufRead) -> io::Result<Extents> {
 pub fn copy_through_snapshot<S: Serialize + DeserializeOwned>(state: &S) -> Result<S, StoreError> {
     let copy = || {
         let mut encoded = Vec::new();
-        let original = encode_state(state, &mut encoded)?;
+        let original = encode_state(state, ByteSequences::Runs, &mut encoded)?;
         original.read_back::<S>(&*encoded, encoded.len() as u64)?;
         decode_state(&*encoded, encoded.len() as u64)
     };

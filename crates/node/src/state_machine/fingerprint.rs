@@ -7,6 +7,7 @@
 //! for `None`, `Some(None)` and `Some(())` alike.
 
 use serde::ser::{self, Serialize, Serializer};
+use xxhash_rust::const_xxh3;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::depth::{Depth, TooDeep};
@@ -30,6 +31,19 @@ impl From<TooDeep> for Error {
 }
 
 type Hashed = Result<u64, Error>;
+
+/// The hash of each byte as the element of a sequence, where nothing precedes it.
+static BYTE_HASHES: [u64; 256] = {
+    let mut hashes = [0; 256];
+    let mut byte = u8::MAX;
+    loop {
+        hashes[byte as usize] = const_xxh3::xxh3_64_with_seed(&[byte], 0);
+        if byte == 0 {
+            break hashes;
+        }
+        byte -= 1;
+    }
+};
 
 /// Hashes a state. Replicas exchange the result, so it is the same in every release.
 pub(super) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
@@ -110,7 +124,11 @@ impl<const IS_MESSAGE: bool> Serializer for Hasher<IS_MESSAGE> {
     #[inline]
     fn serialize_u8(self, value: u8) -> Hashed {
         // Serde passes a `Vec<u8>` one byte at a time. The compiler vectorises a plain sum.
-        Ok(if IS_MESSAGE { self.hash.wrapping_add(value.into()) } else { self.with([value]).hash })
+        Ok(match self.hash {
+            hash if IS_MESSAGE => hash.wrapping_add(value.into()),
+            0 => BYTE_HASHES[usize::from(value)],
+            _ => self.with([value]).hash,
+        })
     }
 
     #[inline]

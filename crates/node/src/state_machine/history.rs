@@ -107,6 +107,11 @@ impl History {
         is_known.then(|| self.skipped.contains(&end.0))
     }
 
+    /// Returns the end of the latest record that was skipped, or zero.
+    pub(super) fn latest_skipped(&self) -> Lsn {
+        Lsn(self.skipped.last().copied().unwrap_or_default())
+    }
+
     /// As [`Sessions::drain_changed`].
     pub(super) fn drain_changed(&mut self) -> BTreeMap<Bytes, Option<Bytes>> {
         let key = |end: u64| Bytes::from([SKIPPED_PREFIX, &end.to_be_bytes()].concat());

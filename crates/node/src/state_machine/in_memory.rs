@@ -1,28 +1,39 @@
-//! State machines that the node keeps in memory, clones for slow work, and saves in one file.
+//! State machines that the node keeps in memory, copies for slow work, and saves in one file.
+//!
+//! A copy is usually a clone, for which commands wait. If the state is large, a primary with mirrors
+//! uses a [`ReplayedCopy`] instead. It saves that copy as its snapshot. A comparison has to see the
+//! live state, so for that the two change places: commands go on with the copy, and the state that
+//! they have left is hashed.
 
 use std::fs::File;
 use std::io::BufReader;
-use std::marker::PhantomData;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use outrigger_replica::{FingerprintJob, Snapshot, StoreError};
+use outrigger_replica::{FingerprintJob, Replica, Snapshot, StoreError};
 use outrigger_wal::{DiskError, Lsn, Record};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
-use super::clone_thread::CloneThread;
+use super::clone_cost::is_small;
+use super::clone_thread::{CloneThread, Outcome};
 use super::encoding::decode_stored_state;
 use super::fingerprint::fingerprint;
 use super::history::History;
 use super::layout::LayoutFile;
+use super::replayed_copy::{CommandLog, ReplayedCopy};
 use super::snapshot_file::{Checked, SnapshotFile};
 use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
 use super::{CommandCodec, ReplicatedState, StateMachine};
 
 /// How long commands wait for readers at least, before they go on with a clone of the state.
 const READER_PATIENCE: Duration = Duration::from_millis(10);
+/// A clone that keeps commands waiting for longer than this is reported, and avoided from then on.
+const SLOW_CLONE: Duration = Duration::from_millis(50);
+/// The most log that is replayed while commands wait, when a comparison finds a copy prepared.
+const MAX_LAG_BYTES: u64 = 64 << 20;
 
 /// A [`StateStore`](outrigger_replica::StateStore) that holds a [`StateMachine`] in memory.
 ///
@@ -39,8 +50,26 @@ pub(super) struct State<S> {
 
 pub struct InMemory<S> {
     file: Arc<SnapshotFile>,
+    copies: Arc<Copies<S>>,
     clones: CloneThread,
-    machine: PhantomData<S>,
+}
+
+/// What decides how a state is copied.
+struct Copies<S> {
+    log: OnceLock<CommandLog>,
+    was_clone_slow: AtomicBool,
+    for_comparison: Mutex<Prepared<S>>,
+}
+
+/// What the primary has prepared for the next comparison.
+#[derive(Default)]
+enum Prepared<S> {
+    #[default]
+    Nothing,
+    /// The state is to be cloned.
+    Clone,
+    /// It counts as the one clone, so whoever needs another takes it away first.
+    Copy(Box<ReplayedCopy<S>>),
 }
 
 pub struct Current<S> {
@@ -60,7 +89,12 @@ impl<S: StateMachine> MachineStore<S> {
         let file = Arc::new(SnapshotFile::open(dir, S::STATE_VERSION)?);
         let (checked, State { machine, history }) = file.load()?.unwrap_or_default();
 
-        let kind = InMemory { file, clones: CloneThread::start()?, machine: PhantomData };
+        let copies = Arc::new(Copies {
+            log: OnceLock::new(),
+            was_clone_slow: AtomicBool::new(false),
+            for_comparison: Mutex::default(),
+        });
+        let kind = InMemory { file, copies, clones: CloneThread::start()? };
         let machine = Arc::new(RwLock::new(machine));
         let current = Current { machine, clone_time: Duration::ZERO };
         Self::new(kind, current, history, saved(checked), layouts)
@@ -80,6 +114,34 @@ impl<S: StateMachine> MachineStore<S> {
         Ok(look(&machine))
     }
 
+    pub(super) fn attach_log(&self, replica: &Replica) {
+        self.kind.copies.log.get_or_init(|| CommandLog(replica.downgrade()));
+    }
+
+    /// As [`ReplicatedState::prepare_fingerprint`].
+    pub(super) fn prepare_fingerprint(&self) -> bool {
+        if !matches!(*self.kind.copies.for_comparison.lock(), Prepared::Nothing) {
+            return true;
+        }
+
+        let live = Arc::clone(&self.live);
+        let copies = Arc::clone(&self.kind.copies);
+        let file = Arc::clone(&self.kind.file);
+        self.kind.clones.try_start(move || {
+            // ORDER: set first, so that a panic in the embedder's code is not repeated for ever.
+            *copies.for_comparison.lock() = Prepared::Clone;
+
+            let applied = || live.read().progress.applied;
+            if let Some(copy) =
+                copies.replayed(&live, &file, |copy, log| copy.catch_up(log, applied))
+            {
+                *copies.for_comparison.lock() = Prepared::Copy(Box::new(copy));
+            }
+            Ok(())
+        });
+        false
+    }
+
     /// Saves the state in the CBOR file `from` as the snapshot at `at` in `dir`.
     pub(super) fn import(from: &Path, dir: &Path, at: Lsn) -> Result<(), StoreError> {
         let file = File::open(from).map_err(|error| DiskError::of_open(from, "opening", &error))?;
@@ -92,11 +154,96 @@ impl<S: StateMachine> MachineStore<S> {
     }
 }
 
+fn job_of(hashing: Outcome<u64>) -> FingerprintJob {
+    FingerprintJob::new(move |hasher| hasher.add(hashing.wait()?.to_le_bytes()))
+}
+
 const fn saved(Checked { at, bytes, .. }: Checked) -> Saved {
     Saved { at, bytes, written_bytes: bytes }
 }
 
+impl<S: StateMachine> Copies<S> {
+    fn take_prepared(&self) -> Option<ReplayedCopy<S>> {
+        let mut prepared = self.for_comparison.lock();
+        match std::mem::take(&mut *prepared) {
+            Prepared::Copy(copy) => Some(*copy),
+            other => {
+                *prepared = other;
+                None
+            }
+        }
+    }
+
+    /// Returns a copy that `replay` has brought up to date, or `None` if the state is to be cloned.
+    fn replayed(
+        &self,
+        live: &RwLock<Live<Current<S>>>,
+        file: &SnapshotFile,
+        replay: impl FnOnce(&mut ReplayedCopy<S>, &CommandLog) -> Result<(), StoreError>,
+    ) -> Option<ReplayedCopy<S>> {
+        let prepared = self.take_prepared();
+        let log = self.log.get().filter(|log| log.of_primary_with_mirrors().is_some())?;
+        if !self.was_clone_slow.load(Ordering::Relaxed)
+            && is_small(&*live.read().value.machine.read())
+        {
+            return None;
+        }
+
+        let copy = prepared.map_or_else(|| ReplayedCopy::load(file), Ok);
+        let copy = copy.and_then(|mut copy| replay(&mut copy, log).map(|()| copy));
+        copy.inspect_err(|error| tracing::warn!(%error, "cannot copy the state from its snapshot and the log; cloning it instead")).ok()
+    }
+
+    fn clone_of(&self, machine: &S) -> S {
+        drop(self.take_prepared());
+        let began = Instant::now();
+        let clone = machine.clone();
+
+        let took = began.elapsed();
+        if took > SLOW_CLONE && !self.was_clone_slow.swap(true, Ordering::Relaxed) {
+            tracing::info!(
+                ?took,
+                "commands have waited on this node while its state was cloned; only the primary of \
+                 several replicas avoids that"
+            );
+        }
+        clone
+    }
+}
+
 impl<S: StateMachine> InMemory<S> {
+    /// Lets commands go on with the prepared copy, and hashes the state that they have left.
+    fn hash_behind_copy(store: &MachineStore<S>) -> Option<Outcome<u64>> {
+        let Self { copies, clones, .. } = &store.kind;
+        let Prepared::Copy(mut copy) = std::mem::take(&mut *copies.for_comparison.lock()) else {
+            return None;
+        };
+
+        // A copy is stale if a failover has lost the mark for which it was prepared.
+        let at = store.live.read().progress.applied;
+        let log = copies.log.get().filter(|_| at.since(copy.applied()) <= MAX_LAG_BYTES);
+        if log.is_none_or(|log| copy.replay(log, at).is_err()) {
+            // Even dropping a large state takes long.
+            clones.submit(move || {
+                drop(copy);
+                Ok(())
+            });
+            return None;
+        }
+
+        let State { machine, history } = copy.state;
+        let machine = Arc::new(RwLock::new(machine));
+        let left = std::mem::replace(&mut store.live.write().value.machine, machine);
+        Some(clones.submit(move || {
+            drop(history);
+            let hash = fingerprint(&*left.read()).map_err(StoreError::other);
+
+            // The old state counts as the clone until its last reader has left.
+            drop(std::mem::take(&mut *left.write()));
+            hash
+        }))
+    }
+
     /// Makes sure that nobody reads the live state, by waiting or by going on with a clone. Waiting
     /// is cheaper until it has taken as long as a clone, and is all that is left while there is one.
     fn leave_readers(
@@ -113,8 +260,9 @@ impl<S: StateMachine> InMemory<S> {
             let slot = Arc::new(Mutex::new(None));
             let slot_of_job = Arc::clone(&slot);
             let (cloned, has_cloned) = mpsc::channel();
+            let copies = Arc::clone(&self.copies);
             let job = self.clones.try_start(move || {
-                *slot_of_job.lock() = Some(old.read().clone());
+                *slot_of_job.lock() = Some(copies.clone_of(&old.read()));
                 cloned.send(()).ok();
 
                 // The old state counts as the clone until its last reader has left.
@@ -165,11 +313,18 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
         let live = Arc::clone(&store.live);
         let failure = store.failure.clone();
         let file = Arc::clone(&store.kind.file);
+        let copies = Arc::clone(&store.kind.copies);
 
         store.kind.clones.run(move || {
+            let at = live.read().progress.applied;
+            failure.check()?;
+            if let Some(copy) = copies.replayed(&live, &file, |copy, log| copy.replay(log, at)) {
+                return file.save(copy.applied(), copy.state).map(saved);
+            }
+
             let live = live.read();
             failure.check()?;
-            let machine = live.value.machine.read().clone();
+            let machine = copies.clone_of(&live.value.machine.read());
             let Progress { history, applied } = live.progress.clone();
             drop(live);
 
@@ -180,13 +335,17 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
     /// Only the embedder's state counts. The remembered replies are encoded bytes, which may differ
     /// harmlessly in the order of a `HashMap`.
     fn fingerprint(store: &MachineStore<S>) -> Result<Option<FingerprintJob>, StoreError> {
-        let live = store.live.read();
         store.failure.check()?;
+        if let Some(hashing) = store.maintenance.run(|| Self::hash_behind_copy(store)) {
+            return Ok(Some(job_of(hashing)));
+        }
 
+        let live = store.live.read();
         let machine = Arc::clone(&live.value.machine);
+        let copies = Arc::clone(&store.kind.copies);
         let (cloned, has_cloned) = mpsc::channel();
         let hashing = store.kind.clones.try_start(move || {
-            let clone = machine.read().clone();
+            let clone = copies.clone_of(&machine.read());
             cloned.send(()).ok();
             fingerprint(&clone).map_err(StoreError::other)
         });
@@ -201,7 +360,7 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
 
         // If the clone has panicked, the job reports that.
         store.maintenance.run(|| has_cloned.recv().ok());
-        Ok(Some(FingerprintJob::new(move |hasher| hasher.add(hashing.wait()?.to_le_bytes()))))
+        Ok(Some(job_of(hashing)))
     }
 
     fn share(&self) -> Result<Option<Snapshot>, StoreError> {

@@ -25,6 +25,8 @@ use super::fingerprint::fingerprint;
 thread_local! {
     /// Within [`abridged`], the sum of the fingerprints of the entries that were left out.
     static LEFT_OUT: Cell<Option<u64>> = const { Cell::new(None) };
+    /// Whether this thread is within [`emptied`].
+    static IS_EMPTIED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Encodes the entries of a map.
@@ -38,6 +40,9 @@ where
     V: Serialize + 'a,
     S: Serializer,
 {
+    if IS_EMPTIED.get() {
+        return serializer.serialize_unit();
+    }
     let Some(mut left_out) = LeftOut::take() else { return serializer.collect_map(map) };
 
     let mut first = None;
@@ -104,19 +109,27 @@ where
 /// Runs `work`, in which each large map is encoded and decoded as its first entry alone. That one
 /// shows that the map arrives in the right field. Also returns a fingerprint of all other entries.
 pub(super) fn abridged<T>(work: impl FnOnce() -> T) -> (T, u64) {
-    /// Ends the abridgement after a panic too, because the thread goes on to write snapshots.
-    struct Scope;
-
-    impl Drop for Scope {
-        fn drop(&mut self) {
-            LEFT_OUT.set(None);
-        }
-    }
-
     let _scope = Scope;
     LEFT_OUT.set(Some(0));
     let done = work();
     (done, LEFT_OUT.get().unwrap_or_default())
+}
+
+/// Runs `work`, in which each large map is encoded as nothing.
+pub(super) fn emptied<T>(work: impl FnOnce() -> T) -> T {
+    let _scope = Scope;
+    IS_EMPTIED.set(true);
+    work()
+}
+
+/// Ends either mode after a panic too, because the thread goes on to write snapshots.
+struct Scope;
+
+impl Drop for Scope {
+    fn drop(&mut self) {
+        LEFT_OUT.set(None);
+        IS_EMPTIED.set(false);
+    }
 }
 
 /// The sum, while one map adds to it. Maps inside that one's entries do not find it, and stay whole.

@@ -11,6 +11,10 @@ use std::io::{self, Read, Write};
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::byte_runs::{self, ByteSequences};
+
+/// The hash of every collection that is filled.
+const COLLECTION: u64 = 1;
 /// Longer names are cut, because the keys of a map look like names too.
 const MAX_NAME_BYTES: usize = 64;
 
@@ -23,7 +27,7 @@ pub(super) fn find<R: Read>(
     let compare = |tally: &mut dyn FnMut(&[u8], Tally)| {
         io::copy(&mut open()?, &mut Scanner::new(&mut |name, hash| tally(name, Tally::of(hash))))?;
         let mut subtract = |name: &[u8], hash| tally(name, Tally::of(hash).negated());
-        ciborium::into_writer(state, Scanner::new(&mut subtract)).map_err(io::Error::other)
+        ByteSequences::Runs.encode(state, Scanner::new(&mut subtract)).map_err(io::Error::other)
     };
 
     // Usually the same release has written the bytes, and one sum shows that without any memory.
@@ -74,6 +78,8 @@ struct Scanner<'a> {
     /// The first bytes of the current string, and the number that have yet to come.
     string: Vec<u8>,
     string_left: u64,
+    /// Whether the current string is a run, which stands for a collection.
+    is_run: bool,
     /// The collections that enclose the current item, innermost last.
     open: Vec<Collection>,
 }
@@ -91,7 +97,14 @@ const BREAK: u8 = 0xFF;
 
 impl<'a> Scanner<'a> {
     fn new(report: &'a mut dyn FnMut(&[u8], u64)) -> Self {
-        Self { report, head: Vec::new(), string: Vec::new(), string_left: 0, open: Vec::new() }
+        Self {
+            report,
+            head: Vec::new(),
+            string: Vec::new(),
+            string_left: 0,
+            is_run: false,
+            open: Vec::new(),
+        }
     }
 
     fn on_head_byte(&mut self, byte: u8) {
@@ -124,7 +137,7 @@ impl<'a> Scanner<'a> {
             && let Some(name) = outer.field()
             && initial >> 5 != 6
         {
-            (self.report)(name, 1);
+            (self.report)(name, COLLECTION);
         }
 
         match (initial >> 5, argument) {
@@ -140,7 +153,7 @@ impl<'a> Scanner<'a> {
                 self.open.push(Collection { is_map, items, items_read: 0, name: None });
             }
             // A tag belongs to the item that follows it.
-            (6, _) => {}
+            (6, tag) => self.is_run = tag == Some(byte_runs::TAG),
             (major, argument) => {
                 let argument = argument.unwrap_or_default();
                 let is_empty =
@@ -155,6 +168,7 @@ impl<'a> Scanner<'a> {
 
     fn on_string(&mut self) {
         match self.open.last_mut() {
+            _ if self.is_run => self.on_value(COLLECTION),
             Some(map) if map.is_map && map.items_read % 2 == 0 => {
                 map.name = Some(self.string.clone());
             }
@@ -171,6 +185,7 @@ impl<'a> Scanner<'a> {
 
     /// Counts an item, and closes the collections that it completes.
     fn end_item(&mut self) {
+        self.is_run = false;
         while let Some(collection) = self.open.last_mut() {
             collection.items_read += 1;
             if collection.items_read % 2 == 0 {

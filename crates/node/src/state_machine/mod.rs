@@ -2,6 +2,8 @@
 //! writes, and snapshots.
 
 pub(crate) mod appender;
+mod byte_runs;
+mod clone_cost;
 #[cfg(test)]
 mod clone_tests;
 mod clone_thread;
@@ -35,6 +37,7 @@ mod maintenance;
 mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
+mod replayed_copy;
 mod replies;
 mod snapshot_file;
 #[cfg(test)]
@@ -78,10 +81,10 @@ pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 /// the state and the command alone. It must not read a clock, draw random numbers, or depend on the
 /// order of a `HashMap`. [`ApplyContext`] has a time that is the same on all replicas.
 ///
-/// Snapshots are encoded from a clone, in the background. Commands wait while the state is cloned,
-/// so keep a large one in persistent collections, such as those of `imbl`, and see [`large_map`].
-/// A snapshot is CBOR, with fields and variants stored by name, and it replaces the previous one
-/// only after it was read back unchanged.
+/// Snapshots are encoded from a copy, in the background. That is a clone, except on a primary with a
+/// large state, which [replays](ApplyContext::is_replay) the commands on its previous snapshot so
+/// that no write has to wait. A snapshot is CBOR, with fields and variants stored by name, and it
+/// replaces the previous one only after it was read back unchanged.
 ///
 /// ```
 /// # use outrigger_node::StateMachine;
@@ -204,6 +207,17 @@ pub trait ReplicatedState: 'static {
         Arc::new(driven::CommandStore::new(store))
     }
 
+    /// Lets the store read the log of the replica that drives it.
+    #[doc(hidden)]
+    fn attach_log(_: &Self::Store, _: &Replica) {}
+
+    /// Returns whether the store is prepared for the fingerprint that its primary is about to
+    /// request. If not, it has begun to prepare, and is [busy](StateStore::is_busy) until it is done.
+    #[doc(hidden)]
+    fn prepare_fingerprint(_: &Self::Store) -> bool {
+        true
+    }
+
     /// Returns `None` while the store is being reopened.
     #[doc(hidden)]
     fn reader(store: &Arc<Self::Store>, replica: &Replica) -> Option<Self::Reader>;
@@ -264,6 +278,14 @@ impl<S: StateMachine> ReplicatedState for S {
 
     fn keep_locked(store: &mut MachineStore<S>, lock: Arc<DirLock>) {
         store.lock = Some(lock);
+    }
+
+    fn attach_log(store: &MachineStore<S>, replica: &Replica) {
+        store.attach_log(replica);
+    }
+
+    fn prepare_fingerprint(store: &MachineStore<S>) -> bool {
+        store.prepare_fingerprint()
     }
 
     fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {

@@ -348,6 +348,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         self.machine.commit(transaction)?;
         live.applied = end;
         live.committed = end;
+        self.replies.note_skipped(&live.history);
         self.applied.store(end.0, Ordering::Release);
 
         for (head, reply) in replies {

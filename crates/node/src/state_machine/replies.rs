@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::MessageCodec;
 use super::entry::{Head, Stamp};
+use super::history::History;
 use crate::sessions::{Known, Sessions, WriteName};
 
 /// Replies that callers wait for. A reply is `None` until its command is applied.
@@ -21,12 +22,13 @@ pub struct Replies<R> {
     origin: u64,
     waiting: Arc<Mutex<Waiting<R>>>,
     latest_micros: AtomicU64,
+    latest_skipped: AtomicU64,
 }
 
 struct Waiting<R> {
     last_number: u64,
     /// Each reply comes with a committed LSN at or after the end of its record.
-    replies: HashMap<ReplyId, Option<(WriteReply<R>, Lsn)>>,
+    replies: HashMap<ReplyId, Option<(WriteReply<R>, Lsn)>, foldhash::fast::RandomState>,
 }
 
 /// Names a write in its record, so that every store that waits for its reply recognises it.
@@ -86,8 +88,8 @@ impl<R> Replies<R> {
         let origin = getrandom::u64().map_err(|error| StoreError::Other {
             cause: format!("cannot draw a random number: {error}"),
         })?;
-        let waiting = Arc::new(Mutex::new(Waiting { last_number: 0, replies: HashMap::new() }));
-        Ok(Self { origin, waiting, latest_micros: AtomicU64::new(0) })
+        let waiting = Arc::new(Mutex::new(Waiting { last_number: 0, replies: HashMap::default() }));
+        Ok(Self { origin, waiting, latest_micros: 0.into(), latest_skipped: u64::MAX.into() })
     }
 
     /// Keeps a place for the reply of a write. `forwarded` is the id that another node has given it.
@@ -122,6 +124,17 @@ impl<R> Replies<R> {
         SystemTime::UNIX_EPOCH + Duration::from_micros(self.latest_micros.load(Ordering::Relaxed))
     }
 
+    /// Returns an LSN after which no applied record has repeated a named write, without waiting for
+    /// `apply`.
+    pub(crate) fn latest_skipped(&self) -> Lsn {
+        Lsn(self.latest_skipped.load(Ordering::Acquire))
+    }
+
+    /// A store calls this before the records of `history` count as applied.
+    pub(super) fn note_skipped(&self, history: &History) {
+        self.latest_skipped.store(history.latest_skipped().0, Ordering::Release);
+    }
+
     /// Gives a reply to the caller that waits for it, if it is a caller of this store.
     pub(super) fn hand_out(&self, head: &Head, end: Lsn, reply: WriteReply<R>) {
         self.latest_micros.store(head.stamp.micros, Ordering::Relaxed);
@@ -142,6 +155,7 @@ impl<R> ReplyTicket<R> {
     }
 
     /// Returns the reply; `None` if the command was not applied here.
+    #[cfg(test)]
     pub(crate) fn take(mut self) -> Option<WriteReply<R>> {
         self.try_take().map(|(reply, _)| reply)
     }

@@ -26,13 +26,15 @@ use outrigger_wal::internals::disk::{
     evict, link, make_dir, move_to, private_options, remove_all, replace,
 };
 use outrigger_wal::{DiskError, Lsn};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::byte_runs::ByteSequences;
 use super::encoding::{
-    Original, StateError, decode_earlier_state, decode_stored_state, encode_state, longest_string,
+    Original, StateError, decode_earlier_state, decode_state, decode_stored_state, encode_state,
+    longest_string,
 };
 use super::file_snapshot::SnapshotDir;
 
@@ -57,6 +59,7 @@ pub(super) struct SnapshotFile {
     state_version: u32,
     /// Held while the snapshot is read beside a writer, because its file may become the spare one.
     readers: RwLock<()>,
+    sequences: Mutex<ByteSequences>,
 }
 
 /// A snapshot whose checksum is right.
@@ -78,7 +81,12 @@ impl SnapshotFile {
         // After a crash, either may be a second name of the snapshot.
         remove_all(&dir.join(NEW_FILE))?;
         remove_all(&dir.join(OLD_FILE))?;
-        Ok(Self { dir: dir.to_owned(), state_version, readers: RwLock::new(()) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            state_version,
+            readers: RwLock::new(()),
+            sequences: Mutex::default(),
+        })
     }
 
     /// Decodes the state; `None` if no snapshot was written yet.
@@ -199,21 +207,32 @@ impl SnapshotFile {
         at: Lsn,
         state: T,
     ) -> Result<Checked, StoreError> {
+        let sequences = *self.sequences.lock();
         let original =
-            write(path, at, self.state_version, &state).map_err(|error| match error {
-                StateError::Io(cause) => self.write_error(&cause),
-                StateError::Invalid(reason) => StoreError::UnreadableSnapshot { reason },
-            })?;
+            write(path, at, self.state_version, sequences, &state).map_err(
+                |error| match error {
+                    StateError::Io(cause) => self.write_error(&cause),
+                    StateError::Invalid(reason) => StoreError::UnreadableSnapshot { reason },
+                },
+            )?;
 
         // The decoded state takes its place in memory.
         drop(state);
 
-        match read_state(path, self.state_version, |body, bytes, _| {
-            original.read_back::<T>(body, bytes)
-        })? {
-            (checked, Ok(())) => Ok(checked),
-            (_, Err(error)) => Err(StoreError::UnreadableSnapshot { reason: error.to_string() }),
+        let unreadable =
+            |error: StateError| StoreError::UnreadableSnapshot { reason: error.to_string() };
+        let read_back =
+            |body: &mut BufReader<Contents>, bytes, _| original.read_back::<T>(body, bytes);
+        let (checked, needed) = read_state(path, self.state_version, read_back)?;
+        if needed.map_err(unreadable)? == ByteSequences::Runs || sequences == ByteSequences::Plain {
+            return Ok(checked);
         }
+
+        // Only decoding shows what serde buffers, so the first such snapshot is written twice.
+        *self.sequences.lock() = ByteSequences::Plain;
+        let (_, state) =
+            read_state(path, self.state_version, |body, bytes, _| decode_state(body, bytes))?;
+        self.write_and_read_back::<T>(path, at, state.map_err(unreadable)?)
     }
 
     fn write_error(&self, cause: &io::Error) -> StoreError {
@@ -225,6 +244,7 @@ fn write(
     path: &Path,
     at: Lsn,
     state_version: u32,
+    sequences: ByteSequences,
     state: &impl Serialize,
 ) -> Result<Original, StateError> {
     let file = private_options().open(path).map_err(|cause| {
@@ -234,7 +254,7 @@ fn write(
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
     writer.write_all(&[&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat())?;
     writer.write_all(&state_version.to_le_bytes())?;
-    let original = encode_state(state, &mut writer)?;
+    let original = encode_state(state, sequences, &mut writer)?;
 
     let NewFile { mut file, checksum, .. } = writer.into_inner().map_err(io::Error::from)?;
     file.write_all(&checksum.digest128().to_le_bytes())?;

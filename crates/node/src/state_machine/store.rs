@@ -181,6 +181,7 @@ impl<K: MachineKind> SnapshotStore<K> {
             self.replies.hand_out(&head, record.end, reply);
         }
 
+        self.replies.note_skipped(&progress.history);
         if let Some(last) = batch.last() {
             progress.applied = progress.applied.max(last.end);
         }

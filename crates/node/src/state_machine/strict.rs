@@ -12,11 +12,13 @@ use std::cell::{Cell, RefCell};
 use std::fmt::{self, Formatter};
 
 use serde::Deserializer;
+use serde::de::value::SeqDeserializer;
 use serde::de::{
     self, Deserialize, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
     VariantAccess, Visitor,
 };
 
+use super::byte_runs::{self, ByteVec};
 use super::depth::Depth;
 
 /// What to do with a field that the type does not know.
@@ -39,6 +41,7 @@ pub(super) struct Pass {
     /// The number of names that were read in the innermost map.
     names_read: Cell<u64>,
     has_buffered: Cell<bool>,
+    has_buffered_run: Cell<bool>,
 }
 
 impl Pass {
@@ -50,6 +53,7 @@ impl Pass {
             latest_name: RefCell::new(String::new()),
             names_read: Cell::new(0),
             has_buffered: Cell::new(false),
+            has_buffered_run: Cell::new(false),
         }
     }
 
@@ -62,13 +66,20 @@ impl Pass {
         &self,
         deserializer: D,
     ) -> Result<T, D::Error> {
-        T::deserialize(Scope { pass: self, owner: "", depth: Depth::TOP }.wrap(deserializer))
+        T::deserialize(
+            Scope { pass: self, owner: "", depth: Depth::TOP, takes_any: false }.wrap(deserializer),
+        )
     }
 
     /// Returns whether serde may have copied a part of the data, as it does for `flatten`, `tag`
     /// and `untagged`. It decodes that copy by itself, so this pass has not seen what it skipped.
     pub(super) const fn has_buffered(&self) -> bool {
         self.has_buffered.get()
+    }
+
+    /// Returns whether such a part has had a [run](byte_runs), which older releases cannot read there.
+    pub(super) const fn has_buffered_run(&self) -> bool {
+        self.has_buffered_run.get()
     }
 }
 
@@ -78,6 +89,8 @@ struct Scope<'a> {
     /// The name of the innermost struct or enum.
     owner: &'static str,
     depth: Depth,
+    /// Whether the reader has asked for any value, so that an enum can only be a tagged value.
+    takes_any: bool,
 }
 
 impl<'a> Scope<'a> {
@@ -86,7 +99,7 @@ impl<'a> Scope<'a> {
     }
 
     const fn inside(self, owner: &'static str) -> Self {
-        Self { owner, ..self }
+        Self { owner, takes_any: false, ..self }
     }
 
     #[inline]
@@ -139,21 +152,27 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         // A JSON value keeps all that it reads.
-        if !std::any::type_name::<V::Value>().starts_with("serde_json::") {
+        let reader = std::any::type_name::<V::Value>();
+        if !reader.starts_with("serde_json::") {
             self.scope.pass.has_buffered.set(true);
         }
-        self.inner.deserialize_any(self.scope.wrap(visitor))
+
+        // A CBOR value keeps tags too.
+        let scope = Scope { takes_any: !reader.starts_with("ciborium::"), ..self.scope };
+        self.inner.deserialize_any(scope.wrap(visitor))
     }
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        // Serde reads a `Vec<u8>` one byte at a time, although postcard writes it like a byte string.
+        // Serde reads a `Vec<u8>` one byte at a time, although it is written like a byte string.
         let mut value: Option<V::Value> = None;
         if let Ok(bytes) = castaway::cast!(&mut value, &mut Option<Vec<u8>>)
-            && self.scope.pass.unknown_fields.is_none()
             && is_serdes_own::<V>()
         {
-            *bytes = Some(<&[u8]>::deserialize(self.inner)?.to_vec());
+            *bytes = Some(match self.scope.pass.unknown_fields {
+                None => <&[u8]>::deserialize(self.inner)?.to_vec(),
+                Some(_) => self.inner.deserialize_byte_buf(ByteVec)?,
+            });
             return value.ok_or_else(|| de::Error::custom("a byte string has vanished"));
         }
         self.inner.deserialize_seq(self.scope.wrap(visitor))
@@ -256,6 +275,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
+        if self.scope.takes_any {
+            self.scope.pass.has_buffered_run.set(true);
+            let bytes = byte_runs::from_tagged(variant)?;
+            return self.inner.visit_seq(SeqDeserializer::new(bytes.iter().copied()));
+        }
         self.inner.visit_enum(self.scope.wrap(variant))
     }
 

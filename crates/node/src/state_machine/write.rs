@@ -1,20 +1,21 @@
 //! Executes a state machine write on the primary, and defines the errors of writes.
 
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use outrigger_replica::{ReadLevel, ReadToken, ReplicaError, SyncLevel};
+use outrigger_replica::{ReadLevel, ReadToken, Replica, ReplicaError, SyncLevel};
 use outrigger_wal::Epoch;
 use tokio::time::{Instant, timeout_at};
 
 use super::appender::{AppendError, Appended, CommandAppender, Unapplied};
 use super::depth::drop_deep;
 use super::entry::{self, Head, Stamp};
-use super::{ReplicatedState, ReplyId, WriteName, WriteReply};
+use super::{ReplicatedState, ReplyId, ReplyTicket, WriteName, WriteReply};
 use crate::overload::{Limit, Permit};
-use crate::parts::PART_BYTES;
+use crate::parts::{PART_BYTES, split_after};
 
 /// Why a write was not answered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -224,12 +225,14 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// Returns the record of a command. One from another node may be of another release, so it is
-    /// decoded first. In the log, a command that cannot be decoded would stop every replica.
+    /// Returns the record of a command, with no more than `bytes` of the command. One from another
+    /// node may be of another release, so it is decoded first. In the log, a command that cannot be
+    /// decoded would stop every replica.
     fn record<S: ReplicatedState>(
         self,
         head: &Head,
         command: &[u8],
+        bytes: usize,
     ) -> Result<Vec<u8>, Attempt<S::Reply>> {
         if let Self::Forwarded(_) = self
             && let Err(error) = S::CODEC.command.decode(command)
@@ -240,7 +243,7 @@ impl Origin {
             )));
         }
 
-        let record = entry::encode(S::CODEC.encoding, head, command);
+        let record = entry::encode(S::CODEC.encoding, head, &command[..bytes]);
         record.map_err(|error| Attempt::InvalidCommand(error.to_string()))
     }
 }
@@ -253,21 +256,45 @@ pub(crate) enum Execution {
 }
 
 /// How a writer waits for its reply.
+#[derive(Clone, Copy)]
 pub(crate) struct Wait {
-    pub(crate) level: SyncLevel,
+    level: SyncLevel,
+    pub(crate) began: std::time::Instant,
     pub(crate) deadline: Instant,
-    pub(crate) execution: Execution,
+    execution: Execution,
 }
 
-/// Writes an encoded command with the stamp `time`, if this replica is the primary of `epoch`.
-pub(crate) async fn write<S: ReplicatedState>(
+impl Wait {
+    pub(crate) fn new(level: SyncLevel, timeout: Duration, execution: Execution) -> Self {
+        // The caller may be on a runtime whose clock is paused.
+        let began = std::time::Instant::now();
+        Self { level, began, deadline: Instant::from_std(began + timeout), execution }
+    }
+}
+
+/// A command that is in the log or on its way there, and whose writer has not begun to wait.
+pub(crate) struct Logged<R> {
+    place: Place<R>,
+    ticket: ReplyTicket<R>,
+    is_named: bool,
+    may_apply_inline: bool,
+}
+
+enum Place<R> {
+    InLog(Unapplied),
+    /// It is large, or waits behind a large one.
+    Later(Pin<Box<dyn Future<Output = Result<Unapplied, Attempt<R>>> + Send>>),
+}
+
+/// Appends an encoded command with the stamp `time`, if this replica is the primary of `epoch`.
+pub(crate) fn append<S: ReplicatedState>(
     appender: &Arc<CommandAppender>,
     store: &S::Store,
     epoch: Epoch,
     time: SystemTime,
     write: Write<'_>,
-    Wait { level, deadline, execution }: Wait,
-) -> Attempt<S::Reply> {
+    deadline: Instant,
+) -> Result<Logged<S::Reply>, Attempt<S::Reply>> {
     let Write { command, name, origin, permit } = write;
     let stamp = Stamp::new(epoch.number, time);
     let ticket = S::replies(store).reserve(match origin {
@@ -275,98 +302,126 @@ pub(crate) async fn write<S: ReplicatedState>(
         Origin::Forwarded(id) => id,
     });
     let head = ticket.head(name, stamp);
-    let replica = &appender.replica;
 
-    // The waits are boxed, because they would otherwise enlarge the future of every write.
     let needs_parts = appender.needs_parts(command);
-    let mut unapplied = if needs_parts {
-        match Box::pin(append_large::<S>(appender, epoch, head, write, deadline)).await {
-            Ok(unapplied) => unapplied,
-            Err(attempt) => return attempt,
-        }
+    let place = if needs_parts {
+        Place::Later(Box::pin(append_large::<S>(appender, epoch, head, write, deadline)))
     } else {
-        let record = match origin.record::<S>(&head, command) {
-            Ok(record) => record,
-            Err(attempt) => return attempt,
-        };
-        let appended = match appender.append(epoch, record, Arc::clone(permit)) {
-            Appended::Now(appended) => appended,
-            Appended::Later(queued) => match Box::pin(timeout_at(deadline, queued)).await {
-                Ok(Ok(appended)) => appended,
-                _ => return Attempt::InDoubt("it still waits behind a large command".to_owned()),
+        let record = origin.record::<S>(&head, command, command.len())?;
+        match appender.append(epoch, record, Arc::clone(permit)) {
+            Appended::Now(appended) => Place::InLog(appended?),
+            Appended::Later(queued) => Place::Later(Box::pin(async move {
+                let late = || Attempt::InDoubt("it still waits behind a large command".to_owned());
+                let appended = timeout_at(deadline, queued).await.ok().and_then(Result::ok);
+                Ok(appended.ok_or_else(late)??)
+            })),
+        }
+    };
+
+    let may_apply_inline = S::MAY_APPLY_INLINE && !needs_parts;
+    Ok(Logged { place, ticket, is_named: name.is_some(), may_apply_inline })
+}
+
+impl<R> Logged<R> {
+    /// Starts the commit, and waits for some milliseconds until the command is applied. This is all
+    /// that most writes need, and its future is small. After `None`, [`Logged::reply`] goes on.
+    pub(crate) async fn reply_soon(&mut self, wait: &Wait) -> Option<Attempt<R>> {
+        let is_inline = matches!(wait.execution, Execution::Inline) && self.may_apply_inline;
+        let Place::InLog(unapplied) = &mut self.place else { return None };
+        if is_inline || wait.level > SyncLevel::Durable || !unapplied.applied_soon().await {
+            return None;
+        }
+
+        unapplied.settle();
+        Some(take_reply(&mut self.ticket, unapplied.commit.token()))
+    }
+
+    /// Starts the commit, and waits until the command is applied.
+    pub(crate) async fn reply(self, replica: &Replica, wait: Wait) -> Attempt<R> {
+        let Self { place, mut ticket, is_named, may_apply_inline } = self;
+        let Wait { level, deadline, execution, .. } = wait;
+        let mut unapplied = match place {
+            Place::InLog(unapplied) => unapplied,
+            Place::Later(appending) => match appending.await {
+                Ok(unapplied) => unapplied,
+                Err(attempt) => return attempt,
             },
         };
-        match appended {
-            Ok(unapplied) => unapplied,
-            Err(error) => return error.into(),
-        }
-    };
 
-    let pending = unapplied.commit.clone().with_level(level);
-    let pending = match execution {
-        Execution::Inline if S::MAY_APPLY_INLINE && !needs_parts => pending.inline(),
-        Execution::Inline | Execution::Background => pending,
-    };
-    let applied = async {
-        if level > SyncLevel::Durable && !pending.committed().await.is_committed() {
-            return Err(ReplicaError::NotPrimary);
-        }
-        pending.applied().await
-    };
-
-    let token = pending.token();
-
-    // A primary that is cut off from the others waits until it can reach them again.
-    let outcome = timeout_at(deadline, applied).await;
-    if outcome.is_ok() {
-        unapplied.settle();
-    }
-
-    match outcome {
-        Ok(Ok(())) => {}
-        // A write with a name can be repeated at once, which is sooner than its outcome is known.
-        Ok(Err(ReplicaError::NotPrimary)) if name.is_none() => {
-            // This replica applies a write that has survived as a mirror, and so gets its reply.
-            // The wait is boxed, because it would otherwise enlarge the future of every write.
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            match Box::pin(replica.readable(ReadLevel::Token(token), time_left)).await {
-                Ok(_) if level == SyncLevel::Durable => {}
-                Err(ReplicaError::LostWrite { .. }) => {
-                    return Attempt::NotWritten("it was lost in a failover".to_owned());
-                }
-                _ => return Attempt::InDoubt("the primary has stepped down".to_owned()),
+        let pending = unapplied.commit.clone().with_level(level);
+        let pending = match execution {
+            Execution::Inline if may_apply_inline => pending.inline(),
+            Execution::Inline | Execution::Background => pending,
+        };
+        let applied = async {
+            if level > SyncLevel::Durable && !pending.committed().await.is_committed() {
+                return Err(ReplicaError::NotPrimary);
             }
-        }
-        Ok(Err(ReplicaError::NotPrimary)) => {
-            return Attempt::InDoubt("the primary has stepped down".to_owned());
-        }
-        Ok(Err(error)) => return Attempt::InDoubt(error.to_string()),
-        Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
-    }
+            pending.applied().await
+        };
 
-    match ticket.take() {
-        Some(reply) => Attempt::applied(reply, token),
+        let token = pending.token();
+
+        // A primary that is cut off from the others waits until it can reach them again.
+        let outcome = timeout_at(deadline, applied).await;
+        if outcome.is_ok() {
+            unapplied.settle();
+        }
+
+        match outcome {
+            Ok(Ok(())) => {}
+            // A write with a name can be repeated at once, which is sooner than its outcome is known.
+            Ok(Err(ReplicaError::NotPrimary)) if !is_named => {
+                // This replica applies a write that has survived as a mirror, and so gets its reply.
+                let time_left = deadline.saturating_duration_since(Instant::now());
+                match replica.readable(ReadLevel::Token(token), time_left).await {
+                    Ok(_) if level == SyncLevel::Durable => {}
+                    Err(ReplicaError::LostWrite { .. }) => {
+                        return Attempt::NotWritten("it was lost in a failover".to_owned());
+                    }
+                    _ => return Attempt::InDoubt("the primary has stepped down".to_owned()),
+                }
+            }
+            Ok(Err(ReplicaError::NotPrimary)) => {
+                return Attempt::InDoubt("the primary has stepped down".to_owned());
+            }
+            Ok(Err(error)) => return Attempt::InDoubt(error.to_string()),
+            Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
+        }
+
+        take_reply(&mut ticket, token)
+    }
+}
+
+fn take_reply<R>(ticket: &mut ReplyTicket<R>, token: ReadToken) -> Attempt<R> {
+    match ticket.try_take() {
+        Some((reply, _)) => Attempt::applied(reply, token),
         None => Attempt::InDoubt("the state machine gave no reply".to_owned()),
     }
 }
 
 /// Checks and appends a command that needs parts, on a thread for blocking work. A forwarded write
 /// would otherwise hold up the node's own tasks. Once begun, the work outlives the future.
-async fn append_large<S: ReplicatedState>(
+fn append_large<S: ReplicatedState>(
     appender: &Arc<CommandAppender>,
     epoch: Epoch,
     head: Head,
     Write { command, origin, permit: write_permit, .. }: Write<'_>,
     deadline: Instant,
-) -> Result<Unapplied, Attempt<S::Reply>> {
-    let own_appender = Arc::clone(appender);
+) -> impl Future<Output = Result<Unapplied, Attempt<S::Reply>>> + Send + use<S> {
+    let appender = Arc::clone(appender);
+    let own_appender = Arc::clone(&appender);
     let command = command.to_bytes();
     let write_permit = Arc::clone(write_permit);
 
     let append = move |permit| {
-        let record = origin.record::<S>(&head, &command)?;
-        let commit = own_appender.append_in_parts(permit, epoch, &record, deadline.into_std())?;
+        // Only the first part is copied, because it begins with the record's head.
+        let start = origin.record::<S>(&head, &command, PART_BYTES)?;
+        let head_bytes = start.len() - PART_BYTES;
+        let parts = split_after(&start[..PART_BYTES], &command[PART_BYTES - head_bytes..]);
+
+        let commit = own_appender.append_in_parts(permit, epoch, parts, deadline.into_std())?;
         Ok(Unapplied::new(commit, write_permit))
     };
-    appender.with_permit(deadline, append).await?
+    async move { appender.with_permit(deadline, append).await? }
 }

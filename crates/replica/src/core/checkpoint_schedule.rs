@@ -1,16 +1,16 @@
 //! Checkpoint scheduling: decides when a replica asks its store for a checkpoint.
 //!
 //! A store with incremental checkpoints is asked after a fixed amount of log. A store that rewrites
-//! its whole state is asked when the log since the last checkpoint is about as large as the state.
-//! Checkpoints then write about as much as the log does, and a restart replays about as much as it
-//! loads (Ongaro's dissertation, section 5.1.2).
+//! its whole state is asked when the records since the last checkpoint are about as large as the
+//! state. A restart then replays about as much as it loads (Ongaro's dissertation, section 5.1.2).
+//! The padding of blocks does not count, as long as the log that it fills is retained anyway.
 //!
 //! A full checkpoint takes memory and may pause the store, so the replicas stagger their
 //! checkpoints. This needs no messages: the log is divided into periods, and each replica uses a
 //! different offset within the period. The possible period lengths differ by factors of two, so
 //! replicas with slightly different state sizes nearly always choose the same length.
 
-use outrigger_wal::{InstanceId, Lsn};
+use outrigger_wal::{Block, InstanceId, Lsn};
 
 use super::CoreOptions;
 
@@ -19,6 +19,28 @@ pub(crate) struct CheckpointSchedule {
     min_period_bytes: u64,
     max_period_bytes: u64,
     min_free_bytes: u64,
+    retain_bytes: u64,
+}
+
+/// How much of some log is records, and how much is padding.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Density {
+    record_bytes: u64,
+    log_bytes: u64,
+}
+
+impl Density {
+    pub(crate) fn add(&mut self, block: &Block) {
+        self.record_bytes = self.record_bytes.saturating_add(block.header().true_len.into());
+        self.log_bytes = self.log_bytes.saturating_add(block.end().since(block.lsn()));
+    }
+
+    /// Returns how much log it takes to hold so many bytes of records.
+    fn log_for(self, record_bytes: u64) -> u64 {
+        let product = u128::from(record_bytes).saturating_mul(self.log_bytes.into());
+        let log_bytes = product.checked_div(self.record_bytes.into());
+        log_bytes.map_or(record_bytes, |bytes| bytes.try_into().unwrap_or(u64::MAX))
+    }
 }
 
 /// The place of a replica among those of its shard.
@@ -44,6 +66,8 @@ impl StaggerPosition {
 pub(crate) struct CheckpointNeed {
     /// As [`StateStore::rewritten_bytes`](crate::StateStore::rewritten_bytes).
     pub(crate) rewritten_bytes: Option<u64>,
+    /// That of the log since the last checkpoint.
+    pub(crate) density: Density,
     /// Free space on the log's disk, if it is known.
     pub(crate) free_bytes: Option<u64>,
     pub(crate) stagger: StaggerPosition,
@@ -58,6 +82,7 @@ impl CheckpointSchedule {
             min_period_bytes: checkpoint_bytes.max(1),
             max_period_bytes: budget_bytes / 4,
             min_free_bytes: options.slots.min_free_bytes,
+            retain_bytes: options.retain_bytes,
         }
     }
 
@@ -72,7 +97,8 @@ impl CheckpointSchedule {
             return soon;
         }
 
-        let period = self.period_bytes(state_bytes);
+        let padded_bytes = need.density.log_for(state_bytes).min(self.retain_bytes);
+        let period = self.period_bytes(state_bytes.max(padded_bytes));
         let StaggerPosition { index, replicas } = need.stagger;
         let offset = period.checked_div(replicas).unwrap_or(0).saturating_mul(index);
 
@@ -107,7 +133,8 @@ mod tests {
 
     fn need(instance: InstanceId, state_bytes: u64) -> CheckpointNeed {
         let stagger = StaggerPosition::of(instance, [9, 2, 5].map(InstanceId).into_iter());
-        CheckpointNeed { rewritten_bytes: Some(state_bytes), free_bytes: None, stagger }
+        let density = Density::default();
+        CheckpointNeed { rewritten_bytes: Some(state_bytes), density, free_bytes: None, stagger }
     }
 
     /// Returns where 20 checkpoints are taken after the one at `last`, each a little late.
@@ -131,6 +158,19 @@ mod tests {
 
         assert_eq!(period(need(InstanceId(5), 0)), 64 * MIB);
         assert_eq!(period(need(InstanceId(5), u64::MAX)), 16 * GIB);
+    }
+
+    #[test]
+    fn padding_does_not_count_as_long_as_its_log_is_retained_anyway() {
+        let padded = |state_bytes, record_bytes| {
+            let density = Density { record_bytes, log_bytes: 4096 };
+            period(CheckpointNeed { density, ..need(InstanceId(5), state_bytes) })
+        };
+        assert_eq!(padded(128 * MIB, 4096), 128 * MIB);
+        assert_eq!(padded(128 * MIB, 1024), 512 * MIB);
+        assert_eq!(padded(128 * MIB, 200), GIB);
+        assert_eq!(padded(8 * GIB, 200), 8 * GIB);
+        assert_eq!(padded(MIB, 200), 64 * MIB);
     }
 
     #[test]

@@ -78,6 +78,8 @@ pub enum Input {
         /// The end of the last record.
         end: Lsn,
     },
+    /// Somebody waits on a mirror for what is committed, so the commit LSN is announced at once.
+    CommitAwaited,
     /// Linearizable reads arrived.
     /// [`ReplicaCore::confirmed_reads`](super::ReplicaCore::confirmed_reads) returns how many of
     /// them may be answered.

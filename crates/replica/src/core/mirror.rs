@@ -13,6 +13,7 @@ use outrigger_net::internals::{LocalIdentity, check_hello};
 use outrigger_net::{
     Envelope, Message, RebuildRisk, ReceiverStage, RefusalReason, Role as PeerRole,
 };
+use outrigger_wal::internals::RecoverOptions;
 use outrigger_wal::internals::disk::Retries;
 use outrigger_wal::internals::{Fetch, Log};
 use outrigger_wal::{
@@ -437,6 +438,16 @@ impl ReplicaCore {
         {
             out.push(Action::TruncateLog { at: to, hash });
         }
+    }
+
+    /// Returns the options with which recovery carries out [`Action::TruncateLog`].
+    #[must_use]
+    pub fn truncation_options(&self, at: Lsn, hash: Option<RunningHash>) -> RecoverOptions {
+        let options = self.control.recover_options(self.checkpointed);
+        options
+            .with_truncate_at(Some(at))
+            .with_truncate_hash(hash)
+            .with_known(Some(self.log.known()))
     }
 
     /// Continues after the log was truncated and opened again.

@@ -359,6 +359,7 @@ impl ReplicaCore {
                     primary.levels.on_await(level, end);
                 }
             }
+            Input::CommitAwaited => self.notify_commit(Duration::ZERO, out),
             Input::LinearizableReads { epoch, count } => {
                 if let Some(primary) = self.phase.primary_in(epoch) {
                     primary.read_index.on_reads(count);

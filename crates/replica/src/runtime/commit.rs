@@ -5,16 +5,19 @@
 //! handle does not cancel the write.
 
 use std::fmt;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use outrigger_wal::internals::{AppendEpoch, Appender, GroupWait, LogDriver, Watermark};
 use outrigger_wal::{Epoch, Error, Lsn, LsnRange, Micros};
+use tokio::runtime::Handle;
 
 use super::driver::Shared;
 use super::metrics::CommitTimer;
+use super::overdue::OverdueWriters;
 use super::{ReadToken, ReplicaError};
 use crate::core::{Fitness, Input, Levels, SyncLevel};
 
@@ -30,6 +33,7 @@ pub(super) struct EpochHandle {
     pub(super) levels: LevelMarks,
     /// What the primary's own store has applied.
     pub(super) applied: Arc<Watermark>,
+    pub(super) overdue: Arc<OverdueWriters>,
     /// The origin of the core's clock.
     pub(super) started_at: Instant,
     /// Whether the epoch has ended because the primary could not work.
@@ -303,6 +307,24 @@ impl PendingCommit {
             self.commit_and_apply_inline().await;
         }
         self.within_timeout(pin!(self.reach_applied())).await?
+    }
+
+    /// Waits as [`PendingCommit::applied`] does, but only for some milliseconds, and without a timer
+    /// of its own. Returns `false` if the caller has to go on with that method.
+    #[doc(hidden)]
+    pub fn applied_soon<'a>(
+        &'a self,
+        timers: &'a Handle,
+    ) -> impl Future<Output = bool> + Send + 'a {
+        let handle = &*self.handle;
+        let mut wait = GroupWait::new(handle, handle.applied.wait(self.range.end));
+        std::future::poll_fn(move |context| match Pin::new(&mut wait).poll(context) {
+            Poll::Ready(outcome) => Poll::Ready(outcome.inspect(|_| self.stop_timer()).is_ok()),
+            Poll::Pending if handle.overdue.check(self.range.end, &handle.applied, timers) => {
+                Poll::Ready(false)
+            }
+            Poll::Pending => Poll::Pending,
+        })
     }
 
     async fn reach_applied(&self) -> Result<(), ReplicaError> {

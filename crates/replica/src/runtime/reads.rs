@@ -124,6 +124,12 @@ impl Replica {
         self.within(timeout, confirm_primary(&self.shared)).await
     }
 
+    /// Tells the mirrors of this primary at once what is committed, because a reader waits on one.
+    #[doc(hidden)]
+    pub fn announce_commit(&self) {
+        self.shared.push(Input::CommitAwaited);
+    }
+
     async fn within(
         &self,
         timeout: Duration,

@@ -283,11 +283,7 @@ impl Node {
     /// Truncates the log of the running process and opens it again.
     pub(super) fn truncate_log(&mut self, at: Lsn, hash: Option<RunningHash>) -> Option<Truncated> {
         let core = &self.process.as_ref()?.core;
-        let options = core
-            .control()
-            .recover_options(core.checkpointed())
-            .with_truncate_at(Some(at))
-            .with_truncate_hash(hash);
+        let options = core.truncation_options(at, hash);
 
         self.disk.set_immediate(true);
         let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };

@@ -33,6 +33,8 @@ pub(crate) struct Member {
     pub(crate) state_mismatch: Arc<StateMismatchFile>,
     /// Returns the time of the latest command, while the store is open.
     latest_time: Box<dyn Fn() -> Option<SystemTime> + Send + Sync>,
+    /// Calls [`ReplicatedState::prepare_fingerprint`], while the store is open.
+    pub(super) prepare_fingerprint: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Member {
@@ -51,8 +53,18 @@ impl Member {
         let host = open_host::<S>(&local, locked, store, &config_store, requests)?;
 
         let store = Arc::downgrade(store);
+        let prepared = store.clone();
+        let prepare_fingerprint =
+            Box::new(move || prepared.upgrade().is_none_or(|store| S::prepare_fingerprint(&store)));
         let latest_time = Box::new(move || Some(S::replies(&*store.upgrade()?).latest_time()));
-        let member = Arc::new(Self { local, host, config_store, state_mismatch, latest_time });
+        let member = Arc::new(Self {
+            local,
+            host,
+            config_store,
+            state_mismatch,
+            latest_time,
+            prepare_fingerprint,
+        });
         member.local.set_member(Arc::downgrade(&member));
         Ok(member)
     }

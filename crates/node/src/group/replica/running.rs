@@ -15,16 +15,16 @@ use super::member::Member;
 use super::state_mismatch_file::StateMismatchFile;
 use crate::error::{Error, ErrorKind};
 use crate::group::local_node::LocalNode;
-use crate::group::rpc::forwarded_write::Forwarding;
+use crate::group::rpc::forwarded_write::ForwardedWrite;
 use crate::group::rpc::protocol::NodeResponse;
 use crate::group::rpc::requests::{NodeRequests, NodeService};
 use crate::handle::{OpenState, no_replica};
 use crate::host::ReplicaDir;
 use crate::node_core::StateMismatch;
 use crate::state_machine::write::{
-    Attempt, EncodedCommand, Execution, MAX_MESSAGE_BYTES, Origin, Wait, Write, write,
+    Attempt, EncodedCommand, Execution, Logged, MAX_MESSAGE_BYTES, Origin, Wait, Write, append,
 };
-use crate::state_machine::{CommandEncoding, ReplicatedState, WriteName};
+use crate::state_machine::{CommandEncoding, ReplicatedState};
 
 pub(crate) struct Running<S: ReplicatedState> {
     pub(crate) state: Arc<OpenState<S>>,
@@ -77,93 +77,132 @@ impl<S: ReplicatedState> Running<S> {
         self.member.replica().serving_epoch()
     }
 
-    /// Writes an encoded command, if this node is the primary of `epoch`.
-    pub(crate) async fn write(
+    /// Appends an encoded command, if this node is the primary of `epoch`.
+    pub(crate) fn append(
         &self,
         epoch: Epoch,
         command: Write<'_>,
         required_version: u32,
         deadline: Instant,
-        execution: Execution,
-    ) -> Attempt<S::Reply> {
+    ) -> Result<Logged<S::Reply>, Attempt<S::Reply>> {
         // A replica that runs an older program could not apply the command.
         if required_version > 0 {
             match self.member.local.status.borrow().command_version {
                 Some(lowest) if lowest >= required_version => {}
                 Some(lowest) => {
-                    return Attempt::OlderReplica { required: required_version, lowest };
+                    return Err(Attempt::OlderReplica { required: required_version, lowest });
                 }
-                None => return Attempt::NotWritten("the members are not known yet".to_owned()),
+                None => {
+                    return Err(Attempt::NotWritten("the members are not known yet".to_owned()));
+                }
             }
         }
 
-        let level = self.member.local.config.sync_level;
-        let wait = Wait { level, deadline, execution };
         let time = self.member.local.config.clock.now();
+        append::<S>(&self.state.appender, &self.store, epoch, time, command, deadline)
+    }
 
-        let began = Instant::now();
-        let attempt =
-            write::<S>(&self.state.appender, &self.store, epoch, time, command, wait).await;
-        if let Attempt::Replied(..) = attempt {
-            self.commit_seconds.record(began.elapsed());
-        }
+    /// As [`Logged::reply_soon`].
+    pub(crate) async fn reply_soon(
+        &self,
+        logged: &mut Logged<S::Reply>,
+        wait: &Wait,
+    ) -> Option<Attempt<S::Reply>> {
+        logged.reply_soon(wait).await.inspect(|attempt| self.record(attempt, wait))
+    }
+
+    /// As [`Logged::reply`].
+    pub(crate) async fn reply(&self, logged: Logged<S::Reply>, wait: Wait) -> Attempt<S::Reply> {
+        let attempt = logged.reply(self.member.replica(), wait).await;
+        self.record(&attempt, &wait);
         attempt
     }
 
-    /// Writes a command that another node has forwarded.
+    fn record(&self, attempt: &Attempt<S::Reply>, wait: &Wait) {
+        if let Attempt::Replied(..) = attempt {
+            self.commit_seconds.record(wait.began.elapsed());
+        }
+    }
+
+    /// Writes the commands that another node has forwarded.
     async fn write_forwarded(
         &self,
-        name: Option<WriteName>,
-        required_version: u32,
-        forwarding: Option<Forwarding>,
         encoding: CommandEncoding,
-        command: EncodedCommand,
-    ) -> NodeResponse {
+        writes: Vec<ForwardedWrite>,
+    ) -> Vec<NodeResponse> {
+        let config = &self.member.local.config;
+        let wait = Wait::new(config.sync_level, config.write_timeout, Execution::Background);
+        let is_commit_awaited = writes.iter().any(|write| write.awaits_apply);
+
+        // ORDER: all are appended before the first wait, which starts the commit.
+        let append = |write| self.append_forwarded(encoding, write, wait.deadline);
+        let appended = Vec::from_iter(writes.into_iter().map(append));
+
+        // Once a write is overdue, the others wait with timers too, so that all end by the deadline.
+        let mut is_overdue = false;
+        let mut responses = Vec::with_capacity(appended.len());
+        for logged in appended {
+            responses.push(response_of::<S>(match logged {
+                Ok(mut logged) => {
+                    let soon =
+                        if is_overdue { None } else { self.reply_soon(&mut logged, &wait).await };
+                    is_overdue = soon.is_none();
+                    match soon {
+                        Some(attempt) => attempt,
+                        None => self.reply(logged, wait).await,
+                    }
+                }
+                Err(attempt) => attempt,
+            }));
+        }
+
+        if is_commit_awaited {
+            self.member.replica().announce_commit();
+        }
+        responses
+    }
+
+    fn append_forwarded(
+        &self,
+        encoding: CommandEncoding,
+        ForwardedWrite { name, required_version, forwarding, command, .. }: ForwardedWrite,
+        deadline: Instant,
+    ) -> Result<Logged<S::Reply>, Attempt<S::Reply>> {
         // Bytes in another encoding might be decoded, as another command.
         if let Err(mismatch) = encoding.check(S::CODEC.encoding) {
-            return NodeResponse::Refused(mismatch.to_string());
+            return Err(Attempt::InvalidCommand(mismatch.to_string()));
         }
         let limit = self.member.local.config.max_command_bytes;
         if command.len() > limit {
-            return NodeResponse::TooLarge { bytes: command.len(), limit };
+            return Err(Attempt::TooLarge { bytes: command.len(), limit });
         }
 
-        let deadline = Instant::now() + self.member.local.config.write_timeout;
         let Some(epoch) = self.serving_epoch() else {
-            return NodeResponse::NotWritten("the primary does not serve".to_owned());
+            return Err(Attempt::NotWritten("the primary does not serve".to_owned()));
         };
 
         // The sender retries the write once it sees a later epoch, so accepting it now could apply
         // the command twice.
         if forwarding.is_some_and(|forwarding| forwarding.last_epoch < epoch.number) {
-            return NodeResponse::NotWritten("the primary has begun a new epoch".to_owned());
+            return Err(Attempt::NotWritten("the primary has begun a new epoch".to_owned()));
         }
-        let Some(permit) = self.member.local.writes.admit() else {
-            return NodeResponse::Overloaded;
-        };
+        let permit = self.member.local.writes.admit().ok_or(Attempt::Overloaded)?;
         let permit = permit.with_bytes(command.len());
 
         let origin = Origin::Forwarded(forwarding.map(|forwarding| forwarding.reply));
-        let command = Write { command: &command, name, origin, permit: &permit };
-        let attempt =
-            self.write(epoch, command, required_version, deadline, Execution::Background).await;
-        response_of::<S>(attempt)
+        let command = EncodedCommand::Shared(command);
+        let write = Write { command: &command, name, origin, permit: &permit };
+        self.append(epoch, write, required_version, deadline)
     }
 }
 
 impl<S: ReplicatedState> NodeService for Running<S> {
     fn write_encoded(
         self: Arc<Self>,
-        name: Option<WriteName>,
-        required_version: u32,
-        forwarding: Option<Forwarding>,
         encoding: CommandEncoding,
-        command: bytes::Bytes,
-    ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
-        let command = EncodedCommand::Shared(command);
-        Box::pin(async move {
-            self.write_forwarded(name, required_version, forwarding, encoding, command).await
-        })
+        writes: Vec<ForwardedWrite>,
+    ) -> Pin<Box<dyn Future<Output = Vec<NodeResponse>> + Send>> {
+        Box::pin(async move { self.write_forwarded(encoding, writes).await })
     }
 }
 

@@ -79,6 +79,8 @@ async fn lead_round(
     member: &Weak<Member>,
     rounds: &mut watch::Receiver<FingerprintRound>,
 ) -> Option<Duration> {
+    replica_of(member)?.serving_epoch()?;
+
     // A lone replica has nothing to compare with, and needs a round only to clear an old mismatch.
     let is_alone = replica_of(member)?.status().config?.replicas.len() < 2;
     if is_alone && member.upgrade()?.state_mismatch.findings().differs_at.is_none() {
@@ -89,7 +91,7 @@ async fn lead_round(
 
     // During a snapshot, a state in memory is hashed without a clone, which blocks writes. The
     // round therefore waits for an idle store, but not forever.
-    timeout(BUSY_LIMIT, wait_until_idle(member)).await.ok();
+    timeout(BUSY_LIMIT, wait_until_prepared(member)).await.ok();
     let at = replica_of(member)?.request_fingerprints().ok()?;
 
     // Waiting for the mark to commit would keep the replica of a dropped node open, so this waits
@@ -109,8 +111,9 @@ async fn lead_round(
     Some(round.cost)
 }
 
-async fn wait_until_idle(member: &Weak<Member>) {
-    while member.upgrade().is_some_and(|member| member.is_store_busy()) {
+async fn wait_until_prepared(member: &Weak<Member>) {
+    let must_wait = |member: Arc<Member>| member.is_store_busy() || !(member.prepare_fingerprint)();
+    while member.upgrade().is_some_and(must_wait) {
         sleep(BUSY_INTERVAL).await;
     }
 }

@@ -9,17 +9,17 @@
 //!
 //! The node also takes the reply from its own replica if the primary's does not fit into a message.
 
-use std::sync::Arc;
-
+use bytes::Bytes;
 use outrigger_replica::{ReadToken, Replica, SyncLevel};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
+use super::forwarding::UNEXPECTED_ANSWER;
 use super::protocol::{NodeRequest, NodeResponse};
-use crate::group::Shared;
+use crate::group::{Shared, WriteOptions};
 use crate::state_machine::write::{Attempt, Write};
-use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
+use crate::state_machine::{CommandEncoding, ReplicatedState, ReplyId, ReplyTicket, WriteName};
 
 /// What the primary needs to know so that the forwarding node can find a write in its own log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,6 +28,25 @@ pub(crate) struct Forwarding {
     /// The primary refuses the write in any later epoch, because the sender may have retried it.
     /// It is `u64::MAX` if the sender does not rely on its log for the outcome.
     pub(crate) last_epoch: u64,
+}
+
+/// A write on its way to the primary. A batch encodes it with postcard, so its fields cannot change.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ForwardedWrite {
+    pub(crate) name: Option<WriteName>,
+    pub(crate) required_version: u32,
+    pub(crate) forwarding: Option<Forwarding>,
+    /// Whether the writer also waits until the sender has applied the write.
+    pub(crate) awaits_apply: bool,
+    pub(crate) command: Bytes,
+}
+
+impl ForwardedWrite {
+    /// Returns the request for this write alone.
+    pub(super) fn into_request(self, encoding: CommandEncoding) -> NodeRequest {
+        let Self { name, required_version, forwarding, command, .. } = self;
+        NodeRequest::Write { name, required_version, forwarding, encoding, command }
+    }
 }
 
 /// Looks for a forwarded write in the log of this node.
@@ -43,17 +62,19 @@ impl<S: ReplicatedState> Shared<S> {
     pub(crate) async fn forward_write(
         &self,
         Write { command, name, permit, .. }: Write<'_>,
-        required_version: u32,
+        WriteOptions { required_version, waits_for_local_apply, .. }: WriteOptions,
         deadline: Instant,
     ) -> Attempt<S::Reply> {
         let watch = self.watch_log(name);
-        let forwarding = watch.as_ref().map(LogWatch::forwarding);
-        let encoding = S::CODEC.encoding;
-        let command = command.to_bytes();
-        let request = NodeRequest::Write { name, required_version, forwarding, encoding, command };
+        let write = ForwardedWrite {
+            name,
+            required_version,
+            forwarding: watch.as_ref().map(LogWatch::forwarding),
+            awaits_apply: waits_for_local_apply,
+            command: command.to_bytes(),
+        };
 
-        let answer =
-            self.forwarder.forward(&self.local, &request, deadline, Some(Arc::clone(permit)));
+        let answer = self.write_batches.forward(write, deadline, permit);
         let Some(mut watch) = watch else { return attempt_of::<S>(answer.await) };
 
         // The log is consulted only after the epoch has ended. Until then, the primary's answer is
@@ -147,7 +168,7 @@ fn attempt_of<S: ReplicatedState>(response: NodeResponse) -> Attempt<S::Reply> {
         NodeResponse::TooLarge { bytes, limit } => Attempt::TooLarge { bytes, limit },
         NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
         NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
-        _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),
+        _ => Attempt::InDoubt(UNEXPECTED_ANSWER.to_owned()),
     }
 }
 
@@ -162,7 +183,7 @@ mod tests {
     #[test]
     fn a_write_that_the_primary_has_confirmed_is_not_in_doubt_if_its_reply_cannot_be_decoded() {
         let token = ReadToken { epoch: Epoch::default(), end: Lsn(1) };
-        let response = NodeResponse::Written(bytes::Bytes::new(), token.into());
+        let response = NodeResponse::Written(Bytes::new(), token.into());
         assert!(matches!(attempt_of::<OnDisk<Accounts>>(response), Attempt::ReplyLost(_)));
     }
 }

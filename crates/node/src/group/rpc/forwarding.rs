@@ -11,7 +11,7 @@ use std::time::Duration;
 use outrigger_net::internals::rpc::{
     Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget,
 };
-use outrigger_net::{RefusalReason, Tls};
+use outrigger_net::{Capabilities, RefusalReason, Tls};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{MutexGuard, watch};
@@ -32,11 +32,14 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
 /// How many parts of a command may be unanswered. Other requests queue behind no more than these.
 const UNANSWERED_PARTS: usize = 16;
 
+pub(super) const LATE_ANSWER: &str = "the primary did not answer in time";
+pub(super) const UNEXPECTED_ANSWER: &str = "the primary sent an unexpected answer";
+
 type ConnectOutcome = Result<Arc<RpcConnection>, RpcError>;
 
 pub(crate) struct Forwarder {
     /// Runs the connection, which has to outlive the request that opened it.
-    tasks: Handle,
+    pub(super) tasks: Handle,
     tls: Option<Tls>,
     latest: Mutex<Option<ConnectAttempt>>,
     /// Held from the first part of a command until its answer, so that the parts of two commands do
@@ -50,8 +53,47 @@ struct ConnectAttempt {
     outcome: watch::Receiver<Option<ConnectOutcome>>,
 }
 
+/// A connection on which a request is under way. It is kept until the answer arrives, even if a newer
+/// one replaces it.
+pub(super) struct Underway {
+    pub(super) connection: Arc<RpcConnection>,
+    local: Arc<LocalNode>,
+    primary: RpcTarget,
+    status: watch::Receiver<NodeStatus>,
+}
+
+impl Underway {
+    /// Waits for the answer. Any failure leaves the request in doubt.
+    pub(super) async fn answer(
+        mut self,
+        is_unrepeatable: bool,
+        deadline: Instant,
+        answer: impl Future<Output = Result<NodeResponse, RpcError>>,
+    ) -> NodeResponse {
+        // A frozen primary would hold the request until the deadline, so it is abandoned soon after
+        // a failover.
+        let sent_at = Instant::now();
+        let abandoned = async {
+            wait_until_replaced(&self.local, &self.primary, &mut self.status).await;
+            let takeover = self.local.config.takeover;
+            Box::pin(grace_period(&self.connection, is_unrepeatable, sent_at, takeover)).await;
+        };
+
+        let reason = tokio::select! {
+            biased;
+            answered = timeout_at(deadline, answer) => match answered {
+                Ok(Ok(response)) => return response,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => LATE_ANSWER.to_owned(),
+            },
+            () = abandoned => "another node has become the primary".to_owned(),
+        };
+        NodeResponse::InDoubt(reason)
+    }
+}
+
 /// Why a request, or its last part, was not sent.
-enum Unsent {
+pub(super) enum Unsent {
     TooLarge { bytes: usize, limit: usize },
     Failed(String),
 }
@@ -135,7 +177,6 @@ impl Forwarder {
             Err(_) => return NodeResponse::NotWritten("the primary does not answer".to_owned()),
         };
 
-        // The connection is kept until the answer arrives, even if a newer one replaces it.
         let sent = match split(request) {
             None => send(&connection, request).map(|pending| (pending, None)),
             Some(parts) => tokio::select! {
@@ -157,33 +198,26 @@ impl Forwarder {
             Err(Unsent::Failed(reason)) => return NodeResponse::NotWritten(reason),
         };
 
-        // From here on, a failure leaves the request in doubt. A frozen primary would hold the
-        // request until the deadline, so it is abandoned soon after a failover.
-        let sent_at = Instant::now();
         let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
-        let local = Arc::clone(local);
-        let abandoned = async move {
-            wait_until_replaced(&local, &primary, &mut status).await;
-            grace_period(&connection, is_unrepeatable, sent_at, local.config.takeover).await;
-        };
-        let answer = async move {
-            tokio::select! {
-                biased;
-                answered = timeout_at(deadline, pending.wait()) => Some(answered),
-                () = abandoned => None,
-            }
-        };
-        let Some(answered) = Outlasting::new(permit, answer).await else {
-            return NodeResponse::InDoubt("another node has become the primary".to_owned());
-        };
+        let underway = Underway { connection, local: Arc::clone(local), primary, status };
+        let answer = async move { Ok(NodeResponse::decode(&pending.wait().await?)?) };
+        Outlasting::new(permit, underway.answer(is_unrepeatable, deadline, answer)).await
+    }
 
-        match answered {
-            Ok(Ok(body)) => NodeResponse::decode(&body).unwrap_or_else(|_| {
-                NodeResponse::InDoubt("the primary sent an unexpected answer".to_owned())
-            }),
-            Ok(Err(error)) => NodeResponse::InDoubt(error.to_string()),
-            Err(_) => NodeResponse::InDoubt("the primary did not answer in time".to_owned()),
-        }
+    /// Returns the connection to the primary, if it is open and the primary accepts batches.
+    pub(super) fn connection_for_batches(&self, local: &Arc<LocalNode>) -> Option<Underway> {
+        let status = local.status.subscribe();
+        let primary = local.primary()?;
+
+        let latest = self.latest.lock();
+        let attempt = latest.as_ref().filter(|attempt| attempt.target == primary)?;
+        let connection = attempt.outcome.borrow().clone()?.ok()?;
+        connection.has_feature(Capabilities::WRITE_BATCHES).then(|| Underway {
+            connection,
+            local: Arc::clone(local),
+            primary,
+            status,
+        })
     }
 
     /// Sends the parts of a command, and returns the response to the last one. It does not wait
@@ -254,14 +288,14 @@ async fn connect_to_replica(
     tls: Option<&Tls>,
 ) -> Result<RpcConnection, RpcError> {
     let connection = RpcConnection::connect(target, tls).await?;
-    if connection.is_stand_in() {
+    if connection.has_feature(Capabilities::STAND_IN) {
         let text = "the primary has not opened its replica yet".to_owned();
         return Err(RpcError::Refused { reason: RefusalReason::NotReady, text });
     }
     Ok(connection)
 }
 
-fn send(to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, Unsent> {
+pub(super) fn send(to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, Unsent> {
     Ok(to.request(request.service(), request.encode().map_err(RpcError::from)?)?)
 }
 

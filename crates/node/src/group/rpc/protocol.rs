@@ -58,6 +58,13 @@ pub(crate) enum NodeRequest {
     Introduce {
         address: String,
     },
+    /// Write several encoded commands, as [`write_batch`](super::write_batch) describes.
+    WriteBatch {
+        encoding: CommandEncoding,
+        writes: Bytes,
+    },
+    /// Send the next [`NodeResponse::Answers`] to a batch.
+    MoreAnswers(u64),
 }
 
 impl NodeRequest {
@@ -92,6 +99,8 @@ impl Call for NodeRequest {
             Self::Init => Service::NodeBootstrap,
             Self::Write { .. }
             | Self::WritePart(_)
+            | Self::WriteBatch { .. }
+            | Self::MoreAnswers(_)
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
@@ -140,6 +149,11 @@ pub(crate) enum NodeResponse {
     /// A part of a command has arrived, and the next one is expected.
     PartReceived,
     JoinDenied(JoinDenial),
+    /// The encoded answers to the next writes of a batch, and the id that fetches the rest.
+    Answers {
+        answers: Bytes,
+        rest: Option<u64>,
+    },
 }
 
 /// Why the removal of a node that is not a member fails.

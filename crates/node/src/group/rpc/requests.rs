@@ -6,8 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 
-use bytes::Bytes;
-use outrigger_net::internals::rpc::{ClientHandle, Reply, Services};
+use outrigger_net::internals::rpc::{ClientHandle, Encoding, Reply, Services};
 use outrigger_net::internals::{ConnectionId, PeerIdentity};
 use outrigger_replica::internals::voters::VoterRequest;
 use parking_lot::Mutex;
@@ -15,31 +14,30 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::command_parts::{PartialCommands, Received};
-use super::forwarded_write::Forwarding;
+use super::forwarded_write::ForwardedWrite;
 use super::protocol::{NodeRequest, NodeResponse};
+use super::read_index::read_index;
+use super::write_batch::{ForwardedWrites, UnsentAnswers};
 use crate::group::admin::report::NodeReport;
 use crate::group::local_node::LocalNode;
-use crate::group::owner::read_index;
 use crate::node_core::{Input, Request};
-use crate::state_machine::{CommandEncoding, WriteName};
+use crate::state_machine::CommandEncoding;
 
 /// Accepts forwarded writes, so that [`NodeRequests`] need not know the type of the state.
 pub(crate) trait NodeService: Send + Sync {
-    /// Writes an encoded command, if this node is the primary.
+    /// Writes encoded commands if this node is the primary, and returns a response for each.
     fn write_encoded(
         self: Arc<Self>,
-        name: Option<WriteName>,
-        required_version: u32,
-        forwarding: Option<Forwarding>,
         encoding: CommandEncoding,
-        command: Bytes,
-    ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
+        writes: Vec<ForwardedWrite>,
+    ) -> Pin<Box<dyn Future<Output = Vec<NodeResponse>> + Send>>;
 }
 
 pub(crate) struct NodeRequests {
     local: Arc<LocalNode>,
     tasks: Handle,
     partial_commands: PartialCommands,
+    unsent_answers: Arc<UnsentAnswers>,
     /// Unset at the port of a node whose replica is not open.
     service: OnceLock<Weak<dyn NodeService>>,
     /// The connection over which the primary last asked for a vote.
@@ -52,6 +50,7 @@ impl NodeRequests {
             local,
             tasks,
             partial_commands: PartialCommands::default(),
+            unsent_answers: Arc::default(),
             service: OnceLock::new(),
             primary_connection: Arc::default(),
         })
@@ -141,11 +140,32 @@ impl NodeRequests {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
                     return reply.send(&no_open_replica());
                 };
-                self.respond_later(
-                    reply,
-                    service.write_encoded(name, required_version, forwarding, encoding, command),
-                );
+                let awaits_apply = false;
+                let write =
+                    ForwardedWrite { name, required_version, forwarding, awaits_apply, command };
+                let responses = service.write_encoded(encoding, vec![write]);
+                self.tasks.spawn(async move {
+                    if let Some(response) = responses.await.pop() {
+                        reply.send(&response);
+                    }
+                });
             }
+            NodeRequest::WriteBatch { encoding, writes } => {
+                let Some(service) = self.service.get().and_then(Weak::upgrade) else {
+                    return reply.send(&no_open_replica());
+                };
+                let Ok(ForwardedWrites(writes)) = ForwardedWrites::decode(&writes) else {
+                    let reason = "the primary cannot decode the request".to_owned();
+                    return reply.send(&NodeResponse::NotWritten(reason));
+                };
+
+                let responses = service.write_encoded(encoding, writes);
+                let unsent = Arc::clone(&self.unsent_answers);
+                let patience = local.config.write_timeout;
+                self.tasks
+                    .spawn(async move { unsent.send(responses.await, reply, patience).await });
+            }
+            NodeRequest::MoreAnswers(id) => self.unsent_answers.ask(id, reply),
             NodeRequest::WritePart(part) => {
                 let limit = local.config.max_command_bytes;
                 match self.partial_commands.add(part, limit, reply.caller(), &self.tasks) {

@@ -195,12 +195,21 @@ async fn recv_overtaken_by(
     received.unwrap()
 }
 
+/// Writes until a feed has to read the start of the log from its file.
+async fn push_start_out_of_memory(node: &Node<Journal>) {
+    let replica = replica(node);
+    while replica.blocks_in_memory(replica.log_start()).is_some() {
+        node.write(vec![7; 900_000].into()).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn a_feed_that_reads_during_a_shutdown_reports_no_corruption() {
     let group = Group::new(1);
     let node = open(config(&group, 0)).await;
     node.write(EMPTY).await.unwrap();
     node.changed(Lsn::ZERO).await.unwrap();
+    push_start_out_of_memory(&node).await;
 
     let feed = node.subscribe(Lsn::ZERO);
     let replica = replica(&node);
@@ -244,6 +253,7 @@ async fn a_feed_reports_a_corrupt_block_of_an_open_log() {
     let group = Group::new(1);
     let node = open(config(&group, 0)).await;
     let (lsn, ..) = node.write(vec![7; 1_000].into()).await.unwrap();
+    push_start_out_of_memory(&node).await;
 
     let path = config(&group, 0).data_dir.join("wal/0000000000000000.seg");
     let segment = std::fs::File::options().write(true).open(path).unwrap();

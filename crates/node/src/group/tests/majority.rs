@@ -474,7 +474,7 @@ async fn a_node_forwards_no_write_to_itself() {
         .shared
         .forward_write(
             Write { command: &command, name: None, origin: Origin::Own, permit: &permit },
-            0,
+            WriteOptions::new(),
             Instant::now() + LIMIT,
         )
         .await;

@@ -889,3 +889,30 @@ async fn a_mirror_returns_the_reply_of_a_forwarded_write_whatever_its_size() {
         assert!(matches!(on_witness, Err(WriteError::ReplyLost { .. })), "{on_witness:?}");
     }
 }
+
+#[tokio::test]
+async fn each_of_many_forwarded_writes_gets_its_own_reply_even_on_a_node_without_the_state() {
+    let group = Group::new(3);
+    let config = |at| (state::without_failover(&group, at).with_replicas(2), ());
+    let nodes = state::open_all::<Echo>(config).await;
+    assert_eq!(nodes[2].status().borrow().role, NodeRole::Witness);
+
+    for node in &nodes[1..] {
+        // This opens the connection, without which nothing is batched.
+        node.write(0).await.unwrap();
+
+        // Together, the replies to one batch are larger than a message.
+        let writes = (0..600_u64).map(|number| {
+            let node = node.clone();
+            let bytes = usize::try_from(number + u64::from(number % 50 == 0) * 400_000).unwrap();
+            async move {
+                let reply = match number % 3 {
+                    0 => node.write_once(u128::from(number) << 8 | 1, 1, bytes).await,
+                    _ => node.write(bytes).await,
+                };
+                assert_eq!(reply.map(|reply| reply.len()), Ok(bytes));
+            }
+        });
+        writes.collect::<tokio::task::JoinSet<_>>().join_all().await;
+    }
+}

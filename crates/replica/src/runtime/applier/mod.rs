@@ -37,7 +37,7 @@ use super::driver::{Blocks, Shared};
 use super::store_calls::StoreCalls;
 use super::{FingerprintRound, ReplicaError};
 use crate::core::Input;
-use crate::core::checkpoint_schedule::CheckpointSchedule;
+use crate::core::checkpoint_schedule::{CheckpointSchedule, Density};
 use crate::store::{StateStore, StoreCall, StoreError, StoreHooks};
 
 /// How long blocks are collected after some were applied, unless someone waits for them. Waking
@@ -176,6 +176,7 @@ impl Applier {
                     checkpointer: Arc::clone(&checkpointer),
                     schedule,
                     last_checkpoint: store.checkpointed(),
+                    density: Density::default(),
                     writers_error: None,
                 };
                 worker.run(&thread_queue)
@@ -331,6 +332,7 @@ struct Worker {
     checkpointer: Arc<Checkpointer>,
     schedule: CheckpointSchedule,
     last_checkpoint: Lsn,
+    density: Density,
     /// Why a writer has put its blocks back. The thread treats it as its own first attempt.
     writers_error: Option<StoreError>,
 }
@@ -436,7 +438,8 @@ impl Worker {
         shared.on_applied(end);
 
         let checkpointed = self.store.checkpointed();
-        let need = shared.checkpoint_need(self.store.rewritten_bytes());
+        blocks.iter().for_each(|block| self.density.add(block));
+        let need = shared.checkpoint_need(self.store.rewritten_bytes(), self.density);
         let is_due_after = |last| end >= self.schedule.next(last, need);
         if is_due_after(checkpointed) {
             self.checkpointer.request(is_due_after);
@@ -445,6 +448,7 @@ impl Worker {
         // Stores may write checkpoints on their own.
         if checkpointed > self.last_checkpoint {
             self.last_checkpoint = checkpointed;
+            self.density = Density::default();
             self.calls.on_success(StoreCall::Checkpoint);
             shared.on_checkpoint(checkpointed);
             shared.suggest_fingerprints(checkpointed, self.schedule.min_distance_bytes());

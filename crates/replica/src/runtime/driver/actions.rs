@@ -78,16 +78,11 @@ impl Shared {
         }
     }
 
-    /// Truncates the log on a separate thread, because recovery reads all of it.
+    /// Truncates the log on a separate thread, because a whole segment is rewritten.
     fn truncate_log(self: &Arc<Self>, state: &mut DriverState, at: Lsn, hash: Option<RunningHash>) {
         state.is_truncating = true;
         self.applier.on_truncation(at);
-        let options = state
-            .core
-            .control()
-            .recover_options(state.core.checkpointed())
-            .with_truncate_at(Some(at))
-            .with_truncate_hash(hash);
+        let options = state.core.truncation_options(at, hash);
 
         let shared = Arc::clone(self);
         let mut disk = state.disk.clone();
@@ -123,6 +118,7 @@ impl Shared {
                     commit: Arc::new(Watermark::new(state.core.commit())),
                     levels: LevelMarks::default(),
                     applied: Arc::default(),
+                    overdue: Arc::default(),
                     started_at: self.started_at,
                     is_unfit: AtomicBool::new(false),
                     has_switched_over: AtomicBool::new(false),

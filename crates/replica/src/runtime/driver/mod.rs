@@ -33,7 +33,7 @@ use super::corruption::CorruptionState;
 use super::metrics::{ReplicaMetrics, SyncTimer};
 use super::{Join, ReplicaError, Status};
 use crate::control::Identity;
-use crate::core::checkpoint_schedule::{CheckpointNeed, StaggerPosition};
+use crate::core::checkpoint_schedule::{CheckpointNeed, Density, StaggerPosition};
 use crate::core::{Action, FailureCause, Input, ReplicaCore};
 use crate::store::StoreFault;
 
@@ -648,12 +648,16 @@ impl Shared {
         }
     }
 
-    pub(super) fn checkpoint_need(&self, rewritten_bytes: Option<u64>) -> CheckpointNeed {
+    pub(super) fn checkpoint_need(
+        &self,
+        rewritten_bytes: Option<u64>,
+        density: Density,
+    ) -> CheckpointNeed {
         let status = self.status.lock();
         let replicas = status.config.iter().flat_map(|config| &config.replicas);
         let stagger =
             StaggerPosition::of(self.identity.instance, replicas.map(|replica| replica.instance));
-        CheckpointNeed { rewritten_bytes, free_bytes: status.least_free_bytes(), stagger }
+        CheckpointNeed { rewritten_bytes, density, free_bytes: status.least_free_bytes(), stagger }
     }
 
     pub(super) fn set_store_free_bytes(&self, free_bytes: Option<u64>) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_wal::internals::Log;
 use outrigger_wal::internals::disk::{DiskExt, InlineDisk};
 use outrigger_wal::{DiskError, Epoch, FileId, InstanceId, Lsn, WriteMethod};
 
@@ -68,6 +69,10 @@ impl Shared {
         from: Option<Lsn>,
     ) -> Lsn {
         self.with_state(|state| state.core.retain_log(reason, from))
+    }
+
+    pub(in crate::runtime) fn with_log<R>(self: &Arc<Self>, look: impl FnOnce(&Log) -> R) -> R {
+        self.with_state(|state| look(state.core.log()))
     }
 
     /// Returns access to the log's files for background work.
