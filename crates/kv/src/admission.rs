@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 pub(super) const MAX_PER_CONNECTION: usize = 2048;
 /// LIMIT: the waiting requests of all connections. Beyond it, each gets only its reserved slots.
 const MAX_TOTAL: usize = 8192;
-/// Slots that every connection gets regardless of the others. A client never has more writes open
-/// than this.
+/// Slots that every connection gets regardless of the others. A client session never has more writes
+/// open than this.
 const RESERVED_PER_CONNECTION: usize = 64;
 
 /// Clones share the same limits.

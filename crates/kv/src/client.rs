@@ -22,10 +22,12 @@
 //! Sequence numbers count across all shards ([`super::protocol`] explains why). The newest number
 //! is less than [`MAX_OPEN_WRITES`] ahead of the oldest undecided one. So no shard forgets a write
 //! that the client may still ask about. The price is that while one shard fails over, the client
-//! can send only that many writes to the others.
+//! can send only that many writes to the others in that session. A write whose caller waits for it
+//! takes any session that has room, so that many tasks can share a client.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +39,7 @@ use outrigger_replica::{ReadToken, SyncLevel};
 use outrigger_wal::internals::format::record_frame_bytes;
 use outrigger_wal::{Epoch, Lsn};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::connector::{Connector, Route};
@@ -51,6 +53,8 @@ use crate::store::{ClientId, Write};
 /// Maximum distance between the oldest undecided write and the newest. The store remembers this
 /// many writes per client.
 pub const MAX_OPEN_WRITES: u64 = 64;
+/// The client sessions of a client and its clones. A shard learns only of those that write.
+const SESSIONS: usize = 8;
 /// Delays before the client looks for the primary again. They grow slowly, because the last one
 /// adds to the time that a failover takes.
 const RETRY_BACKOFF: Backoff =
@@ -122,10 +126,9 @@ pub enum ClientError {
 /// client.put("user:1", "Ann").await?;
 /// assert_eq!(client.get("user:1").await?, Some("Ann".into()));
 ///
-/// let mut page = client.scan("", 100).await?;
-/// while let Some(next) = page.next {
-///     println!("{:?}", page.rows);
-///     page = client.scan(next, 100).await?;
+/// let mut rows = client.scan_from("user:").await?;
+/// while let Some((key, value)) = rows.next().await? {
+///     println!("{key:?}: {value:?}");
 /// }
 /// # Ok(())
 /// # }
@@ -133,15 +136,25 @@ pub enum ClientError {
 ///
 /// There are no conditional writes and no snapshots.
 ///
-/// Clones share one connection and one client session. While a write waits for a shard that is
-/// down, its session can begin fewer than [`MAX_OPEN_WRITES`] further writes. Use
-/// [`Client::new_session`] for work that must not be blocked by that.
+/// Clones share one connection and eight client sessions, of which [`Client::begin`] uses the first.
+/// While a write waits for a shard that is down, its session can begin fewer than
+/// [`MAX_OPEN_WRITES`] further writes. Use [`Client::new_session`] for work that must not be blocked
+/// by that.
 ///
 /// # Cancel safety
 /// A write whose future is dropped is in doubt.
 #[derive(Clone, Debug)]
 pub struct Client {
+    /// The first session.
     shared: Arc<Shared>,
+    sessions: Arc<Sessions>,
+}
+
+#[derive(Debug)]
+struct Sessions {
+    all: Vec<Arc<Shared>>,
+    /// The number of writes that have found all sessions full.
+    queued: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -149,8 +162,8 @@ struct Shared {
     request_timeout: Duration,
     link: Arc<Link>,
     sequences: Mutex<Sequences>,
-    /// Notified when a sequence number is released.
-    sequence_released: Notify,
+    /// A permit for each further number that is close enough to the oldest open one.
+    free_numbers: Semaphore,
 }
 
 /// The connection to the cluster. Sessions share it, so that a failover needs only one handshake.
@@ -169,6 +182,13 @@ struct Sequences {
     open: BTreeSet<u64>,
 }
 
+impl Sequences {
+    /// Returns the lowest number that is open, or else the next one.
+    fn oldest_open(&self) -> u64 {
+        self.open.first().copied().unwrap_or(self.last + 1)
+    }
+}
+
 /// Sequence number of a write; it stays open until this is dropped.
 #[derive(Debug)]
 struct OpenSequence {
@@ -179,8 +199,12 @@ struct OpenSequence {
 
 impl OpenSequence {
     fn release(&self) {
-        self.shared.sequences.lock().open.remove(&self.number);
-        self.shared.sequence_released.notify_waiters();
+        let mut sequences = self.shared.sequences.lock();
+        let before = sequences.oldest_open();
+        sequences.open.remove(&self.number);
+        let freed = sequences.oldest_open() - before;
+        drop(sequences);
+        self.shared.free_numbers.add_permits(usize::try_from(freed).unwrap_or_default());
     }
 }
 
@@ -269,22 +293,33 @@ impl Client {
         link: Arc<Link>,
         request_timeout: Duration,
     ) -> Result<Self, outrigger_node::Error> {
-        let client = random_id().map_err(|error| {
-            outrigger_node::Error::system(
-                "cannot create a random client id",
-                std::io::Error::other(error.to_string()),
-                "check the system's random source",
-            )
-        })?;
-
-        Ok(Self {
-            shared: Arc::new(Shared {
+        let session = || {
+            let client = random_id().map_err(|error| {
+                outrigger_node::Error::system(
+                    "cannot create a random client id",
+                    std::io::Error::other(error.to_string()),
+                    "check the system's random source",
+                )
+            })?;
+            Ok(Arc::new(Shared {
                 request_timeout,
-                link,
+                link: Arc::clone(&link),
                 sequences: Mutex::new(Sequences { client, ..Sequences::default() }),
-                sequence_released: Notify::new(),
-            }),
-        })
+                free_numbers: Semaphore::new(MAX_OPEN_WRITES.try_into().unwrap_or(1)),
+            }))
+        };
+
+        let all: Vec<_> =
+            (0..SESSIONS).map(|_| session()).collect::<Result<_, outrigger_node::Error>>()?;
+        let shared = Arc::clone(&all[0]);
+        Ok(Self { shared, sessions: Arc::new(Sessions { all, queued: AtomicUsize::new(0) }) })
+    }
+
+    /// Returns the first session that has room for a write, or else each one in turn.
+    fn free_session(&self) -> &Arc<Shared> {
+        let Sessions { all, queued } = &*self.sessions;
+        let free = all.iter().find(|session| session.free_numbers.available_permits() > 0);
+        free.unwrap_or_else(|| &all[queued.fetch_add(1, Ordering::Relaxed) % all.len()])
     }
 
     /// Inserts a row or replaces its value, and waits until that is committed.
@@ -335,7 +370,7 @@ impl Client {
     }
 
     /// Returns up to `limit` rows, starting at the key `from`. Each shard is read separately, so not
-    /// even one page is a snapshot.
+    /// even one page is a snapshot. For many pages in a row, [`Client::scan_from`] is faster.
     ///
     /// # Errors
     /// As for [`Client::get`].
@@ -351,15 +386,15 @@ impl Client {
     /// Sends a write after all earlier ones and returns without waiting for the answer. Waits
     /// first while too many writes are open.
     pub async fn begin(&self, changes: Vec<Change>) -> PendingWrite {
-        self.begin_with_level(None, changes).await
+        self.begin_in(&self.shared, None, changes).await
     }
 
-    async fn begin_with_level(
+    async fn begin_in(
         &self,
+        shared: &Arc<Shared>,
         level: Option<SyncLevel>,
         changes: Vec<Change>,
     ) -> PendingWrite {
-        let shared = &self.shared;
         let mut refusal = self.check_owner(&changes).await.err();
         let sequence = shared.next_sequence().await;
         let deadline = Instant::now() + shared.request_timeout;
@@ -404,7 +439,7 @@ impl Client {
 
         for change in changes {
             let key = Bytes::copy_from_slice(change.key());
-            if self.get_with_level(ReadConsistency::Local, key).await?.is_none() {
+            if Box::pin(self.get_with_level(ReadConsistency::Local, key)).await?.is_none() {
                 let text = "no coordinator says which content owns this new row; name it with \
                             --coordinator, or start it with `outrigger start`";
                 return Err(ClientError::Unavailable(text.to_owned()));
@@ -419,7 +454,7 @@ impl Client {
     /// # Errors
     /// As for [`PendingWrite::wait`].
     pub async fn write_request(&self, changes: Vec<Change>) -> Result<CommitPosition, ClientError> {
-        self.begin(changes).await.wait().await
+        Ok(self.begin_in(self.free_session(), None, changes).await.wait_ack().await?.position)
     }
 
     /// Sends a write and waits until it reaches `level`.
@@ -431,7 +466,7 @@ impl Client {
         level: SyncLevel,
         changes: Vec<Change>,
     ) -> Result<WriteAck, ClientError> {
-        self.begin_with_level(Some(level), changes).await.wait_ack().await
+        self.begin_in(self.free_session(), Some(level), changes).await.wait_ack().await
     }
 
     /// Returns the shard of each bucket, so that rows of one shard can be written together. `None`
@@ -495,7 +530,7 @@ fn write_request(
     }
 }
 
-fn unexpected_answer() -> ClientError {
+pub(crate) fn unexpected_answer() -> ClientError {
     ClientError::Unavailable("the server sent an unexpected answer".to_owned())
 }
 
@@ -542,6 +577,9 @@ impl PendingWrite {
     }
 
     /// Waits until the write reaches its sync level.
+    ///
+    /// Here and below, what happens only after a failure is boxed, because the future of every
+    /// request would otherwise have room for a handshake.
     async fn wait_ack(&mut self) -> Result<WriteAck, ClientError> {
         if let Some(error) = self.refusal.take() {
             return Err(error);
@@ -579,13 +617,13 @@ impl PendingWrite {
                         sleep(backoff.next_delay()).await;
                     }
                     self.shared.link.connector.observe_map_version(map_version);
-                    answer = self.resend().await;
+                    answer = Box::pin(self.resend()).await;
                     continue;
                 }
                 // The write was not appended, so it keeps its number and goes to the next primary.
                 Ok(Answer::NotPrimary { .. } | Answer::Busy) => {
                     sleep(backoff.next_delay()).await;
-                    answer = self.resend().await;
+                    answer = Box::pin(self.resend()).await;
                     continue;
                 }
                 // This attempt had no effect. Earlier attempts had none either, because a write in
@@ -596,16 +634,16 @@ impl PendingWrite {
                             "cannot create a random client id: {error}"
                         ))
                     })?;
-                    answer = self.resend_renamed().await;
+                    answer = Box::pin(self.resend_renamed()).await;
                     continue;
                 }
                 Ok(_) | Err(RequestError::Disconnected) => {}
                 Err(RequestError::Failed(text)) => return Err(ClientError::InDoubt(text)),
             }
 
-            match self.settle().await? {
+            match Box::pin(self.settle()).await? {
                 Some(position) => return Ok(self.committed_ack(position)),
-                None => answer = self.resend_renamed().await,
+                None => answer = Box::pin(self.resend_renamed()).await,
             }
         }
     }
@@ -700,27 +738,17 @@ impl Shared {
 
     /// Returns the next number once it is close enough to the oldest open one.
     async fn next_sequence(self: &Arc<Self>) -> OpenSequence {
-        loop {
-            let mut released = std::pin::pin!(self.sequence_released.notified());
-            // From here on no notification is missed.
-            released.as_mut().enable();
-
-            {
-                let mut sequences = self.sequences.lock();
-                let next = sequences.last + 1;
-                if sequences.open.first().is_none_or(|oldest| next - oldest < MAX_OPEN_WRITES) {
-                    sequences.last = next;
-                    sequences.open.insert(next);
-                    return OpenSequence {
-                        shared: Arc::clone(self),
-                        client: sequences.client,
-                        number: next,
-                    };
-                }
-            }
-
-            released.await;
+        // The semaphore is never closed. The permit returns when the oldest number is released.
+        if let Ok(permit) = self.free_numbers.acquire().await {
+            permit.forget();
         }
+
+        let mut sequences = self.sequences.lock();
+        sequences.last += 1;
+        let number = sequences.last;
+        sequences.open.insert(number);
+        debug_assert!(number - sequences.oldest_open() < MAX_OPEN_WRITES);
+        OpenSequence { shared: Arc::clone(self), client: sequences.client, number }
     }
 
     async fn request(&self, body: Bytes, deadline: Instant) -> Result<Answer, RequestError> {
@@ -781,7 +809,7 @@ impl Shared {
             sleep(HEDGE_DELAY).await;
             // One task probes on behalf of all that wait.
             let Ok(_connecting) = self.link.connect_lock.try_lock() else { continue };
-            if let Some(connection) = self.link.connector.connect_to_alternative().await {
+            if let Some(connection) = Box::pin(self.link.connector.connect_to_alternative()).await {
                 return connection;
             }
         }
@@ -804,7 +832,7 @@ impl Shared {
                 let _connecting = self.link.connect_lock.lock().await;
                 match self.current_connection() {
                     Some(connection) => Ok(connection),
-                    None => self.connect().await,
+                    None => Box::pin(self.connect()).await,
                 }
             });
 

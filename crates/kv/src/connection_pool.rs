@@ -105,7 +105,7 @@ impl ConnectionPool {
             attempts.push(open(self.tls.clone(), target, alternatives));
         }
 
-        let connection = first_success(attempts, ServerError::NoAddress).await?;
+        let connection = Box::pin(first_success(attempts, ServerError::NoAddress)).await?;
         *slot.connection.lock() = Some((route.primary, Arc::clone(&connection)));
         Ok(connection)
     }

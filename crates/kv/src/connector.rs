@@ -124,7 +124,7 @@ impl Connector {
         // before we refuse a write.
         let is_stale = asked_at.is_none_or(|time| time.elapsed() >= ADDRESS_TIMEOUT);
         if is_stale && !owners.as_ref().is_some_and(owns) {
-            if let Some(fresh) = self.ask_bucket_owners().await {
+            if let Some(fresh) = Box::pin(self.ask_bucket_owners()).await {
                 *owners = Some(fresh);
             }
             *asked_at = Some(Instant::now());

@@ -24,6 +24,7 @@ mod protocol;
 mod range_reads;
 mod router;
 mod routes;
+mod scan;
 mod server_error;
 mod service;
 #[expect(missing_docs, reason = "internal")]
@@ -37,6 +38,7 @@ pub use protocol::{
     BucketOwners, Change, CommitPosition, InvalidConsistency, MAX_KEY_BYTES, MAX_VALUE_BYTES,
     ReadConsistency, Token,
 };
+pub use scan::Scan;
 
 /// What Outrigger's other crates and its tests need. Any release may change it.
 #[doc(hidden)]

@@ -18,7 +18,7 @@ use crate::store::Rows;
 /// LIMIT: concurrent scans, and concurrent counts. Each holds some 5 MiB of rows, and commits need
 /// the CPUs.
 const MAX_CONCURRENT: usize = 2;
-/// Rows of one scan when only some buckets are wanted.
+/// The most rows that are read from the store at a time.
 const SCAN_BATCH_ROWS: usize = 512;
 
 /// Read over many rows: those of some buckets, or all of them.
@@ -112,16 +112,18 @@ fn page(
     let mut page = Vec::new();
     let mut bytes = 0_usize;
     let mut from = Bytes::copy_from_slice(from);
+    let mut skipped = 0;
 
     while page.len() < limit && is_wanted() {
-        let batch =
-            if buckets.is_some() { SCAN_BATCH_ROWS } else { limit.saturating_sub(page.len()) };
+        // A shard has rows of other buckets only around a move, and then it may have many.
+        let batch = (limit - page.len()).max(skipped).min(SCAN_BATCH_ROWS);
         let found = rows.scan(&from, batch)?;
         let Some((last, _)) = found.last() else { break };
 
         from = next_key(last);
         for (key, value) in found {
             if buckets.is_some_and(|buckets| !buckets.contains_key(&key)) {
+                skipped += 1;
                 continue;
             }
 

@@ -227,6 +227,16 @@ impl BucketOwners {
         let Some(count) = BucketCount::new(self.0.len()) else { return ShardId(0) };
         self.0[count.bucket_of(key).index()]
     }
+
+    /// Returns the buckets of each shard.
+    pub(crate) fn by_shard(&self) -> impl Iterator<Item = BucketSet> {
+        let buckets = BucketCount::new(self.0.len()).into_iter().flat_map(BucketCount::buckets);
+        let mut owned = std::collections::BTreeMap::new();
+        for (bucket, owner) in buckets.zip(&self.0) {
+            owned.entry(owner).or_insert(BucketSet::EMPTY).insert(bucket);
+        }
+        owned.into_values()
+    }
 }
 
 /// Position of a committed write in the log of its shard.

@@ -196,18 +196,21 @@ impl Router {
         }
     }
 
-    /// Asks every shard for the rows that it owns under one bucket map. Repeats this until no shard
-    /// reports that rows have moved.
+    /// Asks every shard for those of the `wanted` buckets that it owns under one bucket map. Repeats
+    /// this until no shard reports that rows have moved. `request_for` also gets the number of shards.
     async fn ask_all_shards(
         &self,
+        wanted: Option<&BucketSet>,
         deadline: Instant,
-        request_for: impl Fn(BucketSet) -> Request,
+        request_for: impl Fn(BucketSet, usize) -> Request,
     ) -> Result<Vec<Answer>, Answer> {
         let mut wait = RouteWait::new(self, deadline);
         loop {
             let mut requests = Vec::new();
-            for (shard, buckets) in buckets_by_shard(&wait.current_routes()) {
-                match request_for(buckets).encode() {
+            let owned = buckets_by_shard(&wait.current_routes(), wanted);
+            let shards = owned.len();
+            for (shard, buckets) in owned {
+                match request_for(buckets, shards).encode() {
                     Ok(body) => requests.push((shard, body)),
                     Err(error) => return Err(Answer::Failed { text: error.to_string() }),
                 }
@@ -227,19 +230,29 @@ impl Router {
         }
     }
 
-    /// Returns rows of all shards in key order.
-    pub(super) async fn scan(&self, from: &Bytes, limit: u32, deadline: Instant) -> Answer {
-        let shards = self.routes.current().shards.len().clamp(1, MAX_BUFFERED_PAGES);
+    /// Returns rows of the `wanted` buckets, or of all, in key order.
+    pub(super) async fn scan(
+        &self,
+        from: &Bytes,
+        limit: u32,
+        wanted: Option<&BucketSet>,
+        deadline: Instant,
+    ) -> Answer {
+        let shards =
+            buckets_by_shard(&self.routes.current(), wanted).len().clamp(1, MAX_BUFFERED_PAGES);
         let permits = u32::try_from(shards).unwrap_or(1);
         let Ok(Ok(_permits)) = timeout_at(deadline, self.page_permits.acquire_many(permits)).await
         else {
             return Answer::Busy;
         };
 
-        let request_for =
-            |buckets| Request::Scan { from: from.clone(), limit, buckets: Some(buckets) };
         let max_rows = usize::try_from(limit).unwrap_or(MAX_ROWS).min(MAX_ROWS);
-        match self.ask_all_shards(deadline, request_for).await {
+        let request_for = |buckets, shards| Request::Scan {
+            from: from.clone(),
+            limit: merge::share(max_rows, shards),
+            buckets: Some(buckets),
+        };
+        match self.ask_all_shards(wanted, deadline, request_for).await {
             Ok(answers) => merge::rows(answers, max_rows),
             Err(timed_out) => timed_out,
         }
@@ -247,8 +260,8 @@ impl Router {
 
     /// Counts the rows of all shards.
     pub(super) async fn count(&self, deadline: Instant) -> Answer {
-        let request_for = |buckets| Request::Count { buckets: Some(buckets) };
-        match self.ask_all_shards(deadline, request_for).await {
+        let request_for = |buckets, _| Request::Count { buckets: Some(buckets) };
+        match self.ask_all_shards(None, deadline, request_for).await {
             Ok(answers) => merge::count(answers),
             Err(timed_out) => timed_out,
         }
@@ -289,11 +302,13 @@ impl Router {
     }
 }
 
-/// Returns the buckets of each shard.
-fn buckets_by_shard(routes: &Routes) -> BTreeMap<ShardId, BucketSet> {
+/// Returns the buckets of each shard, or those of them that are `wanted`.
+fn buckets_by_shard(routes: &Routes, wanted: Option<&BucketSet>) -> BTreeMap<ShardId, BucketSet> {
     let mut owned = BTreeMap::new();
     for (bucket, assignment) in routes.buckets.iter().flat_map(|buckets| buckets.iter()) {
-        owned.entry(assignment.owner).or_insert(BucketSet::EMPTY).insert(bucket);
+        if wanted.is_none_or(|wanted| wanted.contains(bucket)) {
+            owned.entry(assignment.owner).or_insert(BucketSet::EMPTY).insert(bucket);
+        }
     }
     owned
 }

@@ -114,6 +114,14 @@ pub(super) fn count(answers: Vec<Answer>) -> Answer {
     Answer::Count(sum)
 }
 
+/// Returns how many rows each shard is asked for. Keys are spread by their hash, so a shard rarely
+/// has more of the next `max_rows` than its mean and four standard deviations.
+pub(super) fn share(max_rows: usize, shards: usize) -> u32 {
+    let mean = max_rows.div_ceil(shards.max(1));
+    let share = mean + 4 * mean.isqrt() + 4;
+    share.min(max_rows).try_into().unwrap_or(u32::MAX)
+}
+
 /// Merges pages in key order, up to `max_rows` rows.
 pub(super) fn rows(answers: Vec<Answer>, max_rows: usize) -> Answer {
     let mut pages: Vec<VecDeque<(Bytes, Bytes)>> = Vec::new();

@@ -85,7 +85,7 @@ impl Default for RouterOptions {
     fn default() -> Self {
         Self {
             request_timeout: Duration::from_secs(10),
-            requests_per_client: 256,
+            requests_per_client: 1024,
             bytes_per_client: 8 << 20,
             total_bytes: 64 << 20,
             total_unread_bytes: 32 << 20,
@@ -191,7 +191,9 @@ impl Router {
                 let owner_of = |routes: &Routes| merge::owner(routes, &key);
                 self.ask_owner(owner_of, body, deadline).await
             }
-            Request::Scan { from, limit, .. } => self.scan(&from, limit, deadline).await,
+            Request::Scan { from, limit, buckets } => {
+                self.scan(&from, limit, buckets.as_ref(), deadline).await
+            }
             Request::Count { .. } => self.count(deadline).await,
             Request::Status { shard: Some(shard) } => {
                 let owner_of = |_: &Routes| Some(shard);

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use outrigger_cluster::internals::Signals;
 use outrigger_input::{Address, parse_path};
-use outrigger_kv::internals::{Answer, MAX_ROWS, Request, row_to_json};
-use outrigger_kv::{Change, Client, ClientError, ClientOptions, Page, ReadConsistency, Route};
+use outrigger_kv::internals::{Answer, Request, row_to_json};
+use outrigger_kv::{Change, Client, ClientError, ClientOptions, ReadConsistency, Route};
 use outrigger_node::internals::build_runtime;
 use outrigger_node::{Certificates, ProcessKind};
 use outrigger_replica::SyncLevel;
@@ -341,24 +341,13 @@ async fn count(client: &Client, json: bool) -> Result<Verdict, Error> {
     Ok(Verdict::Good)
 }
 
-/// Prints at most `left` rows, page by page.
-async fn scan(
-    client: &Client,
-    mut from: Bytes,
-    mut left: u64,
-    json: bool,
-) -> Result<Verdict, Error> {
+/// Prints at most `limit` rows.
+async fn scan(client: &Client, from: Bytes, limit: u64, json: bool) -> Result<Verdict, Error> {
     let mut lines = Lines::new();
-    while left > 0 && !output::has_failed() {
-        let limit = u32::try_from(left.min(MAX_ROWS as u64)).unwrap_or(1);
-        let Page { rows, next } = client.scan(from, limit).await.map_err(client_error)?;
-        let Some(next) = next else { break };
-
-        from = next;
-        left = left.saturating_sub(rows.len() as u64);
-        for (key, value) in &rows {
-            lines.row(key, value, json)?;
-        }
+    let mut rows = client.scan_from(from).await.map_err(client_error)?;
+    for _ in (0..limit).take_while(|_| !output::has_failed()) {
+        let Some((key, value)) = rows.next().await.map_err(client_error)? else { break };
+        lines.row(&key, &value, json)?;
     }
 
     lines.finish()?;

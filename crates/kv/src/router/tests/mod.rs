@@ -105,6 +105,42 @@ fn rows_are_stored_by_bucket_and_scanned_in_key_order() {
 }
 
 #[test]
+fn a_scan_returns_each_row_once_and_in_order_while_buckets_move() {
+    let mut cluster = TestCluster::new(3, 1, RouterOptions::default());
+    let client = cluster.client(&[&cluster.router.address]);
+    let keys = Vec::from_iter((0..1_000).map(|number| Bytes::from(format!("row/{number:04}"))));
+    for keys in keys.chunks(50) {
+        cluster.runtime.block_on(async {
+            let mut writes = Vec::new();
+            for key in keys {
+                writes.push(client.begin(vec![put(key, "value")]).await);
+            }
+            for write in writes {
+                write.wait().await.unwrap();
+            }
+        });
+    }
+
+    let mut scan = cluster.runtime.block_on(client.scan_from("row/0010")).unwrap();
+    let mut found = Vec::new();
+    while let Some((key, _)) = cluster.runtime.block_on(scan.next()).unwrap() {
+        found.push(key);
+        if found.len() == 1 {
+            let owner = cluster.buckets.shard_of(&keys[999]).0;
+            let moved = test_cluster::bucket(&keys[999]);
+            cluster.move_bucket(moved, (owner + 1) % 3);
+            cluster.publish(cluster.routing_table());
+
+            // This cluster moves only the ownership, so the new owner still needs the rows.
+            for key in keys.iter().filter(|key| test_cluster::bucket(key) == moved) {
+                cluster.runtime.block_on(client.put(key.clone(), "value")).unwrap();
+            }
+        }
+    }
+    assert_eq!(found, keys[10..]);
+}
+
+#[test]
 fn scans_of_large_rows_skip_nothing() {
     // The page of each shard ends by its size, and at another key.
     let cluster = TestCluster::new(2, 1, RouterOptions::default());
@@ -225,6 +261,32 @@ fn writes_that_waited_for_a_primary_are_appended_in_order() {
 
     assert!(ends.is_sorted(), "{ends:?}");
     assert_eq!(cluster.stored()[1][&keys[0]], "the last");
+}
+
+#[test]
+fn clones_of_a_client_have_more_writes_open_than_one_session_allows() {
+    let cluster = TestCluster::new(1, 1, RouterOptions::default());
+    let (_unresponsive, route) = cluster.unresponsive_primary(0);
+    let mut silent = cluster.routing_table();
+    silent.shards.insert(ShardId(0), route);
+    cluster.publish(silent);
+
+    let client = cluster.client(&[&cluster.router.address]);
+    cluster.runtime.block_on(async {
+        let put = |number: usize| {
+            let client = client.clone();
+            async move { client.put(number.to_string(), "value").await }
+        };
+        let writes: tokio::task::JoinSet<_> = (0..200).map(put).collect();
+
+        let are_forwarded = async || cluster.router.router.pool.pending_writes(ShardId(0)) == 200;
+        eventually_async("all writes are forwarded", are_forwarded).await;
+        cluster.publish(cluster.routing_table());
+        for written in writes.join_all().await {
+            written.unwrap();
+        }
+    });
+    assert_eq!(cluster.stored()[0].len(), 200);
 }
 
 #[test]
