@@ -6,12 +6,34 @@ use std::path::PathBuf;
 use futures_util::future::BoxFuture;
 
 use crate::accounts::{Accounts, Transfer};
-use crate::{ours, raft};
+use crate::ours;
+use crate::raft::{self, DirectLog, LogStore};
 
 /// Any error; it ends the run.
 pub(crate) type AnyError = Box<dyn Error + Send + Sync>;
 
-/// Three nodes in this process. Calls go to the leader.
+/// Which of three nodes this process runs. The first one becomes the leader.
+pub(crate) struct Place {
+    /// Empty, and only for this node.
+    pub(crate) dir: PathBuf,
+    /// The loopback address of all three.
+    pub(crate) host: String,
+    pub(crate) number: usize,
+}
+
+impl Place {
+    pub(crate) const NODES: usize = 3;
+
+    pub(crate) const fn is_leader(&self) -> bool {
+        self.number == 0
+    }
+
+    pub(crate) fn addresses(&self, first_port: usize) -> Vec<String> {
+        (0..Self::NODES).map(|number| format!("{}:{}", self.host, first_port + number)).collect()
+    }
+}
+
+/// The node of this process. Only the leader is called.
 pub(crate) trait Group: Send + Sync {
     /// Makes a transfer. It is durable on two nodes, and applied, when this returns.
     fn transfer(&self, transfer: Transfer) -> BoxFuture<'_, Result<(), AnyError>>;
@@ -25,39 +47,44 @@ type Starting = BoxFuture<'static, Result<Box<dyn Group>, AnyError>>;
 /// An engine that can start a group.
 pub(crate) struct Kind {
     pub(crate) name: &'static str,
-    /// Whether one thread runs the writers and the nodes. Each engine has what is faster for it.
+    /// Whether one thread runs the node and its writers.
     pub(crate) is_single_threaded: bool,
-    /// Starts a group in an empty directory, and waits until all nodes take part.
-    pub(crate) start: fn(PathBuf) -> Starting,
+    /// Starts a node. The leader waits until all nodes take part.
+    pub(crate) start: fn(Place) -> Starting,
 }
 
 /// All engines. The first one is the reference.
 pub(crate) static ENGINES: &[Kind] = &[
+    Kind { name: "outrigger", is_single_threaded: true, start: |at| Box::pin(ours::start(at)) },
     Kind {
-        name: "outrigger",
+        name: "outrigger-threads",
         is_single_threaded: false,
-        start: |dir| Box::pin(ours::start(dir, 2)),
+        start: |at| Box::pin(ours::start(at)),
     },
     Kind {
-        name: "outrigger-3",
+        name: "openraft",
+        is_single_threaded: true,
+        start: |at| Box::pin(raft::start(at, DirectLog::open)),
+    },
+    Kind {
+        name: "openraft-threads",
         is_single_threaded: false,
-        start: |dir| Box::pin(ours::start(dir, 3)),
+        start: |at| Box::pin(raft::start(at, DirectLog::open)),
+    },
+    Kind {
+        name: "openraft-raft-log",
+        is_single_threaded: true,
+        start: |at| Box::pin(raft::start(at, LogStore::open)),
     },
     #[cfg(feature = "hiqlite")]
     Kind {
         name: "hiqlite",
         is_single_threaded: false,
-        start: |dir| Box::pin(crate::sqlite::start(dir)),
-    },
-    Kind {
-        name: "openraft",
-        // Its core then finds the requests of all writers at once, and syncs them together.
-        is_single_threaded: true,
-        start: |dir| Box::pin(raft::start(dir)),
+        start: |at| Box::pin(crate::sqlite::start(at)),
     },
 ];
 
-/// Returns a loopback address that only this process uses.
+/// Returns a loopback address that only the group of this process uses.
 pub(crate) fn host() -> String {
     let [_, _, high, low] = std::process::id().to_be_bytes();
     format!("127.79.{high}.{low}")

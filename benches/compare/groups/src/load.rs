@@ -1,6 +1,5 @@
 //! One turn of one engine: writers, their latencies, and the check of the accounts.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use crate::accounts::{Accounts, Transfer};
-use crate::engine::{AnyError, Group, Kind};
+use crate::engine::{AnyError, Group};
 
 /// The time before the measurement, under the same load.
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -31,14 +30,12 @@ struct Written {
     latencies: Vec<Duration>,
 }
 
-/// Starts a group, measures it, and checks its accounts.
+/// Measures a group, and checks its accounts.
 pub(crate) async fn turn(
-    kind: &Kind,
-    dir: PathBuf,
+    group: Arc<dyn Group>,
     writers: u64,
     time: Duration,
 ) -> Result<Figures, AnyError> {
-    let group: Arc<dyn Group> = (kind.start)(dir).await?.into();
     let measured = Instant::now() + WARM_UP;
     let mut running = JoinSet::new();
     for writer in 0..writers {

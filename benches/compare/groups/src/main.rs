@@ -1,7 +1,7 @@
 //! Compares replicated writes of three nodes: Outrigger, hiqlite and openraft.
 //!
-//! The three nodes of an engine run in one process, and talk over TCP on loopback. A write counts
-//! once it is durable on two nodes and applied.
+//! Each node is a process, and the writers run in the leader's. The nodes talk over TCP on loopback.
+//! A write counts once it is durable on two nodes and applied.
 
 mod accounts;
 mod engine;
@@ -14,11 +14,11 @@ mod sqlite;
 mod turns;
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use clap::Parser;
-use engine::{AnyError, ENGINES, Kind};
+use engine::{AnyError, ENGINES, Kind, Place};
 use serde_json::json;
 
 /// Measures replicated transfers between accounts of several engines in turns.
@@ -29,7 +29,7 @@ struct Args {
     #[arg(long)]
     dir: Option<PathBuf>,
     /// The number of concurrent writers in each case
-    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,64,256")]
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16,128,1024")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     writers: Vec<u64>,
     /// Compare only these engines
@@ -47,6 +47,9 @@ struct Args {
     /// Run one turn of this engine in this process. The program starts itself with this.
     #[arg(long, hide = true, requires = "dir")]
     turn: Option<String>,
+    /// In that turn, be the follower with this number, at the address in `--hosts`
+    #[arg(long, hide = true, requires_all = ["turn", "hosts"])]
+    follower: Option<usize>,
     /// Be the node on this host of a group of processes, for `benches/figures`
     #[arg(long, hide = true, requires = "dir")]
     serve: Option<String>,
@@ -119,11 +122,43 @@ fn turn(args: &Args, engine: &str, dir: &Path) -> Result<(), AnyError> {
     };
 
     let runtime = runtime.enable_all().build()?;
-    let figures = runtime.block_on(load::turn(kind, dir.to_owned(), writers, time))?;
+    let number = args.follower.unwrap_or(0);
+    let host = args.hosts.first().cloned().unwrap_or_else(engine::host);
+    let place = Place { dir: dir.join(number.to_string()), host: host.clone(), number };
+    std::fs::create_dir(&place.dir)?;
+
+    if !place.is_leader() {
+        // The input closes when the leader exits, however it does.
+        std::thread::spawn(|| {
+            std::io::stdin().read_line(&mut String::new()).ok();
+            std::process::exit(0)
+        });
+        return runtime.block_on(async {
+            let _node = (kind.start)(place).await?;
+            std::future::pending().await
+        });
+    }
+
+    let followers = (1..Place::NODES).map(|number| spawn_follower(kind, dir, &host, number));
+    let followers = followers.collect::<Result<Vec<_>, _>>()?;
+    let group = runtime.block_on((kind.start)(place))?;
+    let figures = runtime.block_on(load::turn(group.into(), writers, time))?;
     println!("{}", serde_json::to_string(&figures)?);
 
-    // The nodes still run, and their files are removed. A shutdown would only take time.
+    // The files are removed next, so an orderly shutdown would only take time.
+    for mut follower in followers {
+        follower.kill()?;
+        follower.wait()?;
+    }
     std::process::exit(0)
+}
+
+fn spawn_follower(kind: &Kind, dir: &Path, host: &str, number: usize) -> std::io::Result<Child> {
+    Command::new(std::env::current_exe()?)
+        .args(["--turn", kind.name, "--hosts", host, "--follower", &number.to_string(), "--dir"])
+        .arg(dir)
+        .stdin(Stdio::piped())
+        .spawn()
 }
 
 fn find(name: &str) -> Result<&'static Kind, AnyError> {

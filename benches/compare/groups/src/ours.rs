@@ -1,14 +1,13 @@
 //! Outrigger: `Node` with the accounts as its state machine.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, select_all};
-use outrigger::{Node, NodeConfig, ReadLevel, StateMachine};
+use futures_util::future::BoxFuture;
+use outrigger::{Node, NodeConfig, NodeStatus, ReadLevel, StateMachine};
 use tokio::time::timeout;
 
 use crate::accounts::{Accounts, Transfer};
-use crate::engine::{AnyError, Group, host};
+use crate::engine::{AnyError, Group, Place};
 
 impl StateMachine for Accounts {
     type Command = Transfer;
@@ -19,53 +18,37 @@ impl StateMachine for Accounts {
     }
 }
 
-struct Nodes {
-    nodes: Vec<Node<Accounts>>,
-    primary: usize,
-}
+const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts three nodes, of which `replicas` hold the data. Each write is durable on two.
-pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group>, AnyError> {
-    let peers: Vec<_> = (7401..=7403).map(|port| format!("{}:{port}", host())).collect();
-    let mut nodes = Vec::new();
-    for (number, peer) in peers.iter().enumerate() {
-        let mut config = NodeConfig::new(dir.join(number.to_string()), peer, &peers);
-        config.replicas = Some(replicas);
-        config.init = true;
-        nodes.push(Node::open(config).await?);
+pub(crate) async fn start(place: Place) -> Result<Box<dyn Group>, AnyError> {
+    let peers = place.addresses(7401);
+    let config =
+        NodeConfig::new(&place.dir, &peers[place.number], &peers).with_init(place.is_leader());
+    let node = Node::<Accounts>::open(config).await?;
+    if !place.is_leader() {
+        return Ok(Box::new(node));
     }
 
-    // The replicas count as in sync a moment before one of them serves.
-    let serving = select_all(nodes.iter().map(|node| Box::pin(node.primary())));
-    let (guard, primary, _) = timeout(Duration::from_secs(60), serving).await?;
-    guard?;
-
-    for node in &nodes {
-        let mut status = node.status();
-        let ready = status.wait_for(|status| status.readiness.is_ready());
-        timeout(Duration::from_secs(60), ready).await??;
+    let mut status = node.status();
+    let is_complete =
+        |status: &NodeStatus| status.readiness.is_ready() && status.in_sync == Some(Place::NODES);
+    timeout(START_LIMIT, status.wait_for(is_complete)).await??;
+    if node.try_primary().is_none() {
+        node.switch_over(node.address()).await?;
     }
-
-    Ok(Box::new(Nodes { nodes, primary }))
+    timeout(START_LIMIT, node.primary()).await??;
+    Ok(Box::new(node))
 }
 
-impl Nodes {
-    fn primary(&self) -> Result<&Node<Accounts>, AnyError> {
-        Ok(self.nodes.get(self.primary).ok_or("no node is the primary")?)
-    }
-}
-
-impl Group for Nodes {
+impl Group for Node<Accounts> {
     fn transfer(&self, transfer: Transfer) -> BoxFuture<'_, Result<(), AnyError>> {
         Box::pin(async move {
-            self.primary()?.write(transfer).await?;
+            self.write(transfer).await?;
             Ok(())
         })
     }
 
     fn accounts(&self) -> BoxFuture<'_, Result<Accounts, AnyError>> {
-        Box::pin(async move {
-            Ok(self.primary()?.read(ReadLevel::Linearizable, Accounts::clone).await?)
-        })
+        Box::pin(async move { Ok(self.read(ReadLevel::Linearizable, Accounts::clone).await?) })
     }
 }

@@ -91,7 +91,7 @@ impl Results {
         println!("{} writers", self.writers);
         for result in &self.engines {
             println!(
-                "    {:<12} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   \
+                "    {:<18} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   \
                  longest {:>7.0} us   {first}: {:.2} times",
                 result.engine,
                 result.writes_per_s,

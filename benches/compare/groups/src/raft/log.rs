@@ -1,8 +1,8 @@
-//! The durable log for openraft, in the files of the crate `raft-log`.
+//! The log that a user of openraft would pick: the crate `raft-log`, by the same author.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -24,7 +24,7 @@ use super::TypeConfig;
 const COLLECT: Duration = Duration::from_micros(20);
 
 #[derive(Clone)]
-pub(super) struct LogStore(Arc<Mutex<RaftLog<LogTypes>>>);
+pub(crate) struct LogStore(Arc<Mutex<RaftLog<LogTypes>>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct LogTypes;
@@ -79,7 +79,7 @@ impl Callback for Waiter {
 }
 
 impl LogStore {
-    pub(super) fn open(dir: &Path) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         let mut config = raft_log::Config::new(dir.display());
         config.wal.flush_batch_wait = Some(COLLECT);
@@ -105,22 +105,26 @@ impl LogStore {
     }
 }
 
+pub(super) fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let start = match range.start_bound() {
+        Bound::Included(index) => *index,
+        Bound::Excluded(index) => index + 1,
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(index) => index + 1,
+        Bound::Excluded(index) => *index,
+        Bound::Unbounded => u64::MAX,
+    };
+    start..end
+}
+
 impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
     ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
-        let start = match range.start_bound() {
-            Bound::Included(index) => *index,
-            Bound::Excluded(index) => index + 1,
-            Bound::Unbounded => 0,
-        };
-
-        let end = match range.end_bound() {
-            Bound::Included(index) => index + 1,
-            Bound::Excluded(index) => *index,
-            Bound::Unbounded => u64::MAX,
-        };
+        let Range { start, end } = indexes(&range);
         let entry = |(Stored(log_id), Stored(payload))| Entry { log_id, payload };
         self.lock()?.read(start, end).map(|stored| stored.map(entry)).collect()
     }

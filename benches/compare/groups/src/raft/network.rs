@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::future::Future;
 use std::io;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
@@ -21,6 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
 use tokio_util::bytes::Bytes;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::task::AbortOnDropHandle;
@@ -106,6 +108,16 @@ pub(super) async fn listen(address: &str, raft: Raft) -> io::Result<()> {
         }
     });
     Ok(())
+}
+
+/// Waits up to a minute until another process listens at this address.
+pub(super) async fn wait_for_listener(address: &str) -> io::Result<()> {
+    let attempts = async {
+        while TcpStream::connect(address).await.is_err() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    Ok(timeout(Duration::from_secs(60), attempts).await?)
 }
 
 async fn serve(raft: Raft, stream: TcpStream) -> Result<(), AnyError> {
