@@ -12,6 +12,7 @@ mod half_load;
 mod in_flight;
 mod reopen;
 mod scan;
+mod seek;
 mod segments;
 mod size;
 
@@ -45,7 +46,7 @@ struct Case {
     measure: fn(&Fixture) -> Result<Row, Error>,
 }
 
-const CASES: [Case; 17] = [
+const CASES: [Case; 19] = [
     Case { name: "1 caller, 128 B, p50", measure: callers::append_then_wait },
     Case { name: "1 caller, append_durable, 128 B, p50", measure: callers::append_durable },
     Case { name: "8 threads, 128 B", measure: callers::threads_8 },
@@ -60,6 +61,8 @@ const CASES: [Case; 17] = [
     Case { name: "bulk, 1 KiB, processor time", measure: bulk::cpu_cycles },
     Case { name: "scan, 1 KiB, in the page cache", measure: scan::cached },
     Case { name: "scan, 1 KiB, cold", measure: scan::uncached },
+    Case { name: "random record, 1 KiB, cold", measure: seek::random_record },
+    Case { name: "truncating a record, 1 GiB", measure: seek::truncation },
     Case { name: "overhead, 128 B", measure: size::overhead },
     Case { name: "reopening after a crash, 1 GiB", measure: reopen::after_a_crash },
     Case { name: "20 segments crossed, p99.9", measure: segments::crossings },

@@ -4,6 +4,8 @@
 //! faults hit a group with the defaults, two of whose three nodes are processes of their own. Options
 //! add cases in which nodes are far away, or one has a slow disk.
 
+mod interfaces;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -21,6 +23,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use self::interfaces::Suite;
 use super::comparison::median;
 use super::cpu_time::cpu_time_of;
 use super::distance::relay;
@@ -34,8 +37,6 @@ use crate::output::{Verdict, announce};
 const ROUND: Duration = Duration::from_millis(500);
 /// Time limit of everything that the benchmark waits for.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Size of a value in the state whose snapshots are measured.
-const VALUE_BYTES: usize = 4 << 10;
 const ACCOUNTS: u64 = 1_000;
 const STUTTER_TIME: Duration = Duration::from_secs(10);
 /// A node looks at its replica more often for a few seconds after a change.
@@ -66,11 +67,15 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 5)]
     #[arg(value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Size of the state whose snapshots are measured; the nodes need some four times as much
-    /// memory
-    #[arg(long, value_name = "MIB", default_value_t = 1_024)]
-    #[arg(value_parser = value_parser!(u64).range(1..=65_536))]
-    state_mib: u64,
+    /// Instead of faults, measure each way into a node, and snapshots, beside their baselines
+    #[arg(long)]
+    suite: bool,
+    /// Run only the cases of the suite whose names contain this text
+    #[arg(long, value_name = "TEXT", requires = "suite")]
+    only: Option<String>,
+    /// Keys of the state whose snapshots the suite measures; each takes about 1.5 KB of memory
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, requires = "suite")]
+    keys: u64,
     /// Seconds of full load in which no failover may happen
     #[arg(long, value_name = "S", default_value_t = 600.0, value_parser = parse_seconds)]
     calm_seconds: f64,
@@ -100,43 +105,33 @@ pub(crate) struct NodeOptions {
     die_with: Option<u32>,
 }
 
-/// Accounts, and values of which snapshots are large.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Accounts {
     balances: BTreeMap<u64, u64>,
-    values: BTreeMap<u64, String>,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Command {
-    Transfer { from: u64, to: u64, amount: u64 },
-    Store { first: u64, values: u64 },
+struct Transfer {
+    from: u64,
+    to: u64,
+    amount: u64,
 }
 
 impl StateMachine for Accounts {
-    type Command = Command;
+    type Command = Transfer;
     type Reply = u64;
 
-    fn apply(&mut self, command: Command) -> u64 {
-        match command {
-            Command::Transfer { from, to, amount } => {
-                let balance = self.balances.entry(from).or_insert(u64::MAX / 2);
-                *balance = balance.wrapping_sub(amount);
-                let balance = self.balances.entry(to).or_insert(u64::MAX / 2);
-                *balance = balance.wrapping_add(amount);
-                *balance
-            }
-            Command::Store { first, values } => {
-                let value = |key| (key, "v".repeat(VALUE_BYTES));
-                self.values.extend((first..first + values).map(value));
-                values
-            }
-        }
+    fn apply(&mut self, Transfer { from, to, amount }: Transfer) -> u64 {
+        let balance = self.balances.entry(from).or_insert(u64::MAX / 2);
+        *balance = balance.wrapping_sub(amount);
+        let balance = self.balances.entry(to).or_insert(u64::MAX / 2);
+        *balance = balance.wrapping_add(amount);
+        *balance
     }
 }
 
-fn transfer(number: u64) -> Command {
-    Command::Transfer { from: number % ACCOUNTS, to: (number * 7) % ACCOUNTS, amount: 1 }
+fn transfer(number: u64) -> Transfer {
+    Transfer { from: number % ACCOUNTS, to: (number * 7) % ACCOUNTS, amount: 1 }
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
@@ -146,13 +141,18 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let mut table =
         ResultTable::new("group", "Replica".to_owned(), options.rounds, options.common.json);
     let measured = runtime.block_on(interrupts.run_until_interrupted(async {
+        if options.suite {
+            let dir = scratch.path().join("suite");
+            let suite = Suite { dir: &dir, rounds: options.rounds, keys: options.keys };
+            return suite.run(options.only.as_deref().unwrap_or_default(), &mut table).await;
+        }
+
         let mut add = |case, row| table.add(case, row);
         let nodes = open_group(&scratch.path().join("group")).await?;
         let pair = open_pair(&scratch.path().join("pair"), &Default::default())?;
         add("one writer, p50", compare(&nodes[0], &pair[0], 1, options.rounds).await?)?;
         add("64 writers", compare(&nodes[0], &pair[0], 64, options.rounds).await?)?;
         add("256 writers", compare(&nodes[0], &pair[0], 256, options.rounds).await?)?;
-        add("snapshots, p99", snapshots(&nodes[0], options.state_mib).await?)?;
 
         for node in nodes {
             node.shutdown().await?;
@@ -315,8 +315,8 @@ async fn with_third_node(
     Ok(row.with_aim("us", Aim::RatioAtMost(1.1)))
 }
 
-async fn wait_for(
-    node: &Node<Accounts>,
+async fn wait_for<S: StateMachine>(
+    node: &Node<S>,
     is_reached: impl FnMut(&NodeStatus) -> bool,
 ) -> Result<NodeStatus, Error> {
     let mut status = node.status();
@@ -440,38 +440,6 @@ async fn compare(
     } else {
         row.with_aim("writes/s", Aim::RatioAtLeast(0.7))
     })
-}
-
-/// Compares the 99th percentile of writes while snapshots are taken with that before.
-async fn snapshots(node: &Node<Accounts>, state_mib: u64) -> Result<Row, Error> {
-    let time = ROUND * 10;
-    let before = load_node(node, 64, time).await?.p99_us;
-    let values = (state_mib << 20) / VALUE_BYTES as u64;
-    let step = 4_096;
-    for first in (0..values).step_by(step) {
-        let values = (values - first).min(step as u64);
-        node.write(Command::Store { first, values }).await?;
-    }
-
-    let mut during = Vec::new();
-    for _ in 0..3 {
-        let snapshots = async {
-            let began = Instant::now();
-            while began.elapsed() < time {
-                node.take_snapshot().await?;
-            }
-            Ok::<_, Error>(())
-        };
-
-        let (stats, taken) = tokio::join!(load_node(node, 64, time), snapshots);
-        taken?;
-        during.push(stats?.p99_us);
-    }
-
-    let ours = median(during.clone());
-    let ratio = during.iter().map(|p99| p99 / before);
-    let row = Row { ours, raw: Some(before), ratios: ratio.collect(), ..Row::default() };
-    Ok(row.with_aim("us", Aim::RatioAtMost(2.0)))
 }
 
 /// Counts the changes of the primary under full load. There should be none.
