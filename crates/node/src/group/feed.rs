@@ -232,7 +232,13 @@ fn quick_blocks<S: ReplicatedState>(running: &Running<S>, from: &Position) -> Op
     if S::replies(&running.store).latest_skipped() > from.seen {
         return None;
     }
-    running.member.replica().blocks_in_memory(scan.block)
+
+    // ORDER: blocks beyond this LSN may be truncated, and others be applied in their place.
+    let replica = running.member.replica();
+    let applied = replica.applied_lsn();
+    let mut blocks = replica.blocks_in_memory(scan.block)?;
+    blocks.retain(|block| block.end() <= applied);
+    Some(blocks)
 }
 
 /// Decodes the next applied commands. Unless it is given their blocks, this blocks on the disk.
