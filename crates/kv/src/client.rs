@@ -187,6 +187,13 @@ impl Sequences {
     fn oldest_open(&self) -> u64 {
         self.open.first().copied().unwrap_or(self.last + 1)
     }
+
+    /// Returns how many further numbers may be opened as a result.
+    fn close(&mut self, number: u64) -> usize {
+        let before = self.oldest_open();
+        self.open.remove(&number);
+        usize::try_from(self.oldest_open() - before).unwrap_or_default()
+    }
 }
 
 /// Sequence number of a write; it stays open until this is dropped.
@@ -199,12 +206,20 @@ struct OpenSequence {
 
 impl OpenSequence {
     fn release(&self) {
-        let mut sequences = self.shared.sequences.lock();
-        let before = sequences.oldest_open();
-        sequences.open.remove(&self.number);
-        let freed = sequences.oldest_open() - before;
-        drop(sequences);
-        self.shared.free_numbers.add_permits(usize::try_from(freed).unwrap_or_default());
+        let freed = self.shared.sequences.lock().close(self.number);
+        self.shared.free_numbers.add_permits(freed);
+    }
+
+    /// Releases the number, and returns another one.
+    async fn renew(&self) -> Self {
+        // The room that this frees must not go to a queued writer. Further room may come only from
+        // a write that this one's caller waits for next.
+        let freed = self.shared.sequences.lock().close(self.number);
+        let Some(for_others) = freed.checked_sub(1) else {
+            return self.shared.next_sequence().await;
+        };
+        self.shared.free_numbers.add_permits(for_others);
+        self.shared.open_sequence()
     }
 }
 
@@ -688,9 +703,11 @@ impl PendingWrite {
     /// Resends the write with a new sequence number, once the old attempt can no longer take
     /// effect.
     async fn resend_renamed(&mut self) -> Result<Answer, RequestError> {
-        // ORDER: release first, because a new number must stay close to the oldest open one.
-        self.sequence.release();
-        self.sequence = self.shared.next_sequence().await;
+        let Ok(sequence) = timeout_at(self.deadline, self.sequence.renew()).await else {
+            let text = "the write was not sent again, because earlier ones are still open";
+            return Ok(Answer::Failed { text: text.to_owned() });
+        };
+        self.sequence = sequence;
         self.resend().await
     }
 
@@ -742,7 +759,11 @@ impl Shared {
         if let Ok(permit) = self.free_numbers.acquire().await {
             permit.forget();
         }
+        self.open_sequence()
+    }
 
+    /// Takes the next number, for which the caller has a permit.
+    fn open_sequence(self: &Arc<Self>) -> OpenSequence {
         let mut sequences = self.sequences.lock();
         sequences.last += 1;
         let number = sequences.last;
@@ -861,5 +882,35 @@ impl Shared {
             "no answer within {} ms: {last_error}",
             self.request_timeout.as_millis()
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_that_is_sent_again_keeps_its_room_from_a_queued_one() {
+        let session = Client::new(ClientOptions::new(["127.0.0.1:1"])).unwrap().shared;
+        let mut open = Vec::new();
+        for _ in 0..MAX_OPEN_WRITES {
+            open.push(session.next_sequence().await);
+        }
+
+        let mut context = Context::from_waker(Waker::noop());
+        let mut queued = pin!(session.next_sequence());
+        assert!(queued.as_mut().poll(&mut context).is_pending());
+
+        let Poll::Ready(renewed) = pin!(open[0].renew()).poll(&mut context) else {
+            panic!("it waits for a write that its own caller may hold");
+        };
+        assert_eq!(renewed.number, MAX_OPEN_WRITES + 1);
+        assert!(queued.as_mut().poll(&mut context).is_pending());
+
+        open.truncate(1);
+        assert!(queued.poll(&mut context).is_ready());
     }
 }
