@@ -8,7 +8,7 @@ use outrigger_testkit::Error;
 use crate::output::Verdict;
 use crate::suites::{append, engine, stream};
 #[cfg(feature = "cluster")]
-use crate::suites::{calm, chaos, failover, group, paths, scale};
+use crate::suites::{calm, chaos, failover, group, paths, rows, scale};
 
 #[cfg(not(feature = "cluster"))]
 pub(crate) const BUILD_WITH_CLUSTER: &str =
@@ -19,7 +19,7 @@ pub(crate) const BUILD_WITH_CLUSTER: &str =
 #[command(name = "outrigger-bench", version, max_term_width = 100)]
 #[cfg_attr(
     not(feature = "cluster"),
-    command(after_help = format!("For `failover`, `group` and `scale`, {BUILD_WITH_CLUSTER}."))
+    command(after_help = format!("For `failover`, `group`, `rows` and `scale`, {BUILD_WITH_CLUSTER}."))
 )]
 pub(crate) enum Bench {
     /// Append to a local log, case by case, next to the raw device
@@ -41,6 +41,9 @@ pub(crate) enum Bench {
     /// Write through a group of nodes, next to bare records through a replica
     #[cfg(feature = "cluster")]
     Group(group::Options),
+    /// Write and scan rows of the key-value store, next to valkey and to a count
+    #[cfg(feature = "cluster")]
+    Rows(rows::Options),
     /// Run a node that `group` kills
     #[command(hide = true)]
     #[cfg(feature = "cluster")]
@@ -88,6 +91,8 @@ impl Bench {
             Self::Scale(options) => scale::run(options),
             #[cfg(feature = "cluster")]
             Self::Group(options) => group::run(options),
+            #[cfg(feature = "cluster")]
+            Self::Rows(options) => rows::run(options),
             #[cfg(feature = "cluster")]
             Self::GroupNode(options) => group::run_node(options),
             #[cfg(feature = "cluster")]

@@ -30,8 +30,12 @@ pub(crate) mod paths;
 mod raw;
 mod row;
 #[cfg(feature = "cluster")]
+pub(crate) mod rows;
+#[cfg(feature = "cluster")]
 pub(crate) mod scale;
 pub(crate) mod stream;
+#[cfg(feature = "cluster")]
+mod tasks;
 mod test_replica;
 
 use std::path::{Path, PathBuf};

@@ -21,12 +21,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{ROUND, load, wait_for};
+use super::{ROUND, wait_for};
 use crate::suites::addresses;
 use crate::suites::latency::as_f64;
 use crate::suites::raw::Device;
 use crate::suites::row::Aim::{self, AtMost, RatioAtLeast, RatioAtMost};
 use crate::suites::row::{ResultTable, Row};
+use crate::suites::tasks::{load, paired};
 
 const MIB: usize = 1 << 20;
 const SMALL_BYTES: usize = 100;
@@ -234,33 +235,13 @@ impl Suite<'_> {
         })
     }
 
-    /// Alternates between our measurement and that of the baseline.
-    async fn paired(
-        &self,
-        mut ours: impl AsyncFnMut() -> Result<f64, Error>,
-        mut other: impl AsyncFnMut() -> Result<f64, Error>,
-    ) -> Result<Row, Error> {
-        let mut figures = Vec::new();
-        let mut baseline = Vec::new();
-        for round in 0..self.rounds {
-            if round % 2 == 0 {
-                baseline.push(other().await?);
-                figures.push(ours().await?);
-            } else {
-                figures.push(ours().await?);
-                baseline.push(other().await?);
-            }
-        }
-        Ok(Row::paired(figures, baseline))
-    }
-
     async fn rates<const IS_CBOR: bool>(&self, ours: Load, other: Load) -> Result<Row, Error> {
         let nodes = self.open::<IS_CBOR>(3).await?;
 
         // This opens connections, and fills the table of client sessions.
         ours.rate(&nodes, 4 * ROUND).await?;
         let ours = async || ours.rate(&nodes, ROUND).await;
-        let row = self.paired(ours, async || other.rate(&nodes, ROUND).await).await?;
+        let row = paired(self.rounds, ours, async || other.rate(&nodes, ROUND).await).await?;
         close(nodes).await?;
         Ok(row)
     }
@@ -294,7 +275,7 @@ impl Suite<'_> {
         };
 
         let ours = async || Ok(load.rate(&nodes, 2 * ROUND).await? * as_f64(bytes as u64) / 1e6);
-        let row = self.paired(ours, bare).await?;
+        let row = paired(self.rounds, ours, bare).await?;
         close(nodes).await?;
         Ok(Row { raw_method: Some("three files at once, without a network".to_owned()), ..row })
     }
@@ -341,7 +322,7 @@ impl Suite<'_> {
             nodes[0].take_snapshot().await?;
             Ok(began.elapsed().as_secs_f64())
         };
-        let row = self.paired(ours, async || self.save_bare(&nodes[0]).await).await?;
+        let row = paired(self.rounds, ours, async || self.save_bare(&nodes[0]).await).await?;
         close(nodes).await?;
         Ok(Row { raw_method: Some("postcard and one sync".to_owned()), ..row })
     }
@@ -373,7 +354,7 @@ impl Suite<'_> {
             let _rows: Rows = postcard::from_bytes(&std::fs::read(self.dir.join("bare"))?)?;
             Ok(began.elapsed().as_secs_f64())
         };
-        let row = self.paired(ours, bare).await?;
+        let row = paired(self.rounds, ours, bare).await?;
         Ok(Row { raw_method: Some("read() and postcard".to_owned()), ..row })
     }
 

@@ -7,7 +7,6 @@
 mod interfaces;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,14 +20,14 @@ use outrigger_replica::{LocalCluster, Replica};
 use outrigger_testkit::{Error, Process, error_at, signal};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use self::interfaces::Suite;
 use super::comparison::median;
 use super::cpu_time::cpu_time_of;
 use super::distance::relay;
-use super::latency::{LatencyStats, Measurement};
+use super::latency::LatencyStats;
 use super::row::{Aim, ResultTable, Row};
+use super::tasks::load;
 use super::{InterruptFlag, ScratchDir, addresses};
 use crate::arguments::{Common, parse_seconds};
 use crate::output::{Verdict, announce};
@@ -339,40 +338,6 @@ fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[Replica; 2],
         return Ok([primary, mirror]);
     }
     Err(Error::from("the replicas were not in sync in time"))
-}
-
-/// Runs writers as tasks of this thread, each with one write in flight.
-async fn load<F: Future<Output = Result<(), String>> + Send + 'static>(
-    writers: u64,
-    time: Duration,
-    write: impl Fn(u64) -> F + Clone + Send + Sync + 'static,
-) -> Result<LatencyStats, Error> {
-    let began = Instant::now();
-    let mut tasks = JoinSet::new();
-    for writer in 0..writers {
-        let write = write.clone();
-        tasks.spawn(async move {
-            let mut latencies = Vec::new();
-            let mut number = writer;
-            while began.elapsed() < time {
-                let started = Instant::now();
-                write(number).await?;
-                latencies.push(started.elapsed());
-                number += writers;
-            }
-            Ok::<_, String>(latencies)
-        });
-    }
-
-    let mut measured = Measurement::new()?;
-    while let Some(done) = tasks.join_next().await {
-        for latency in done?? {
-            measured.record(latency);
-        }
-    }
-
-    measured.add_elapsed(began.elapsed());
-    Ok(measured.stats())
 }
 
 async fn load_node(
