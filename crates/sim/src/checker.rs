@@ -13,7 +13,8 @@
 //!   commit LSN, but never a lower one than its control file. Only local reads can fall back then.
 //!   A new primary shows at least what any serving replica has shown before.
 //! - A flipped bit in a block that was recorded as durable is detected: the block is neither
-//!   accepted nor truncated.
+//!   accepted nor truncated. A running replica that truncates its log reads it only from the
+//!   segment of the last block that stays; earlier corruption is left to the scrub or a restart.
 //! - A named write takes effect at most once, however often it is sent, and identically on every
 //!   replica. An acknowledged write exists. The reported status of a write stays true.
 //!
@@ -90,10 +91,11 @@ impl Shadow {
     /// Checks the result of a recovery: all durable bytes are present and unchanged. `truncate_at`
     /// is where the log was to be truncated, `durable_floor` the LSN up to which the durable mark
     /// of the control file counts. A corrupt block below that LSN must be neither accepted nor
-    /// truncated.
+    /// truncated, unless it is before `read_from`. Then it stays on record for the next recovery.
     pub(crate) fn check_recovered(
         &mut self,
         recovered_log: &RecoveredLog,
+        read_from: Lsn,
         truncate_at: Option<Lsn>,
         durable_floor: Lsn,
     ) -> Verdict {
@@ -102,7 +104,7 @@ impl Shadow {
         self.corrupt_block =
             self.corrupt_block.filter(|corruption| corruption.start >= recovered_log.start);
 
-        if let Some(corruption) = self.corrupt_block {
+        if let Some(corruption) = self.corrupt_block.filter(|block| block.start >= read_from) {
             if corruption.start < recovered_log.end {
                 return Err(format!(
                     "the block at {} has a flipped bit, but recovery accepted the log up to {}",

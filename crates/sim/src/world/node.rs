@@ -275,6 +275,7 @@ impl Node {
             durable.valid_up_to(&control.epochs).min(durable.valid_up_to(&recovered.epochs));
         shadow.check_recovered(
             recovered,
+            Lsn::ZERO,
             control.truncation.map(|pending| pending.to),
             durable_floor,
         )
@@ -296,7 +297,9 @@ impl Node {
         let verdict = match &log {
             Ok(recovered) => {
                 let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
-                self.shadow.check_recovered(recovered, Some(at), durable_floor)
+                let last_kept = at.min(recovered.end).0.saturating_sub(1);
+                let read_from = Lsn(last_kept - last_kept % SEGMENT_BYTES);
+                self.shadow.check_recovered(recovered, read_from, Some(at), durable_floor)
             }
             Err(_) => Ok(()),
         };
