@@ -46,6 +46,20 @@ fn the_checker_sees_writes_that_only_a_returning_mirror_has_applied() {
 }
 
 #[test]
+fn a_truncation_leaves_corruption_in_an_earlier_segment_to_be_found_later() {
+    let summary = Runner::new(Suite::Shard).run_seeds(96_001_305..96_001_306, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+    assert_eq!(summary.stats.corrupted_blocks, 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_late_switchover_is_not_blamed_on_a_slow_store() {
+    let summary = Runner::new(Suite::Group).run_seeds(96_000_235..96_000_236, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
 #[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);

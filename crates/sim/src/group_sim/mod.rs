@@ -169,6 +169,7 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
         world.finish_generations();
         world.converge();
     }
+    world.converge_after_requests();
     world.stats.lost_groups += u64::from(!Group::must_converge(&world));
 
     if world.violation.is_none() && Group::must_converge(&world) {

@@ -75,9 +75,13 @@ impl<C: ControlPlane> World<C> {
         let mut delays = vec![self.network.datagram_delay()];
         delays.extend(repeat_micros.iter().map(|longest| self.faults.micros(0..*longest)));
         for delay in delays {
-            let request = request.clone();
-            self.after(delay, move |world| world.deliver_request(node, request));
+            self.deliver_request_after(delay, node, request.clone());
         }
+    }
+
+    fn deliver_request_after(&mut self, delay: Duration, node: usize, request: Input) {
+        self.last_request_at = self.last_request_at.max(self.now.plus(delay));
+        self.after(delay, move |world| world.deliver_request(node, request));
     }
 
     /// Asks the primary, or the mirror that is to take over, for a switchover.
@@ -97,7 +101,7 @@ impl<C: ControlPlane> World<C> {
         self.send_request(node, &Input::Switchover(request), &[max_pause_millis * 1000; 3]);
         let node = if self.faults.chance_per_mille(300) { primary } else { node };
         let delay = self.faults.micros(0..4_000_000);
-        self.after(delay, move |world| world.deliver_request(node, Input::Switchover(request)));
+        self.deliver_request_after(delay, node, Input::Switchover(request));
         Some(request)
     }
 }

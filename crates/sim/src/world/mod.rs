@@ -160,6 +160,8 @@ pub struct World<C> {
     pub(crate) network: Network,
     pub(crate) clients: Vec<Client>,
     pub(crate) are_clients_stopped: bool,
+    /// When the last of the operator's requests that are in flight arrives.
+    last_request_at: Micros,
     /// The nodes that do not start, although the faults have ended.
     pub(crate) dead: BTreeSet<usize>,
     /// No more faults are injected.
@@ -190,6 +192,7 @@ impl<C: ControlPlane> World<C> {
             network: Network::new(plan.network.clone(), rng.fork("network")),
             clients: Vec::new(),
             are_clients_stopped: true,
+            last_request_at: Micros(0),
             dead: BTreeSet::new(),
             healed: false,
             faults: rng.fork("faults"),

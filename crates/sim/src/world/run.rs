@@ -166,6 +166,16 @@ impl<C: ControlPlane> World<C> {
         }
     }
 
+    /// Lets the requests that are still in flight take effect. A late switchover is legitimate, but
+    /// would end an epoch in a scenario that allows no such thing.
+    pub(crate) fn converge_after_requests(&mut self) {
+        if self.now <= self.last_request_at {
+            self.start_clients();
+            self.run_until(self.last_request_at);
+            self.converge();
+        }
+    }
+
     fn unconverged_reason(&self, shard: usize) -> Option<String> {
         let primary = self.primary(shard).filter(|primary| self.is_serving(*primary));
         let shard = &self.shards[shard];
