@@ -14,7 +14,7 @@
 //!   A new primary shows at least what any serving replica has shown before.
 //! - A flipped bit in a block that was recorded as durable is detected: the block is neither
 //!   accepted nor truncated. A running replica that truncates its log reads it only from the
-//!   segment of the last block that stays; earlier corruption is left to the scrub or a restart.
+//!   segment of the last block that stays; the scrub or a restart must find earlier corruption.
 //! - A named write takes effect at most once, however often it is sent, and identically on every
 //!   replica. An acknowledged write exists. The reported status of a write stays true.
 //!

@@ -83,6 +83,9 @@ counters! {
     control_bit_flips [] "bit flips in control file slots";
     refused_logs [Shard] "corrupt logs refused";
     repaired_logs [Shard] "corrupt logs repaired";
+    truncations_after_corruption [] "truncations that have left a corrupt block in the log";
+    scrub_findings [] "corrupt blocks found by the scrub";
+    scrub_repairs [] "corrupt logs repaired by the scrub";
     rollbacks [Group] "disks restored from a snapshot";
     forgetful_disks [Shard Group] "disks that forgot their last writes";
     lost_members [] "members found to have lost log";

@@ -49,7 +49,8 @@ fn the_checker_sees_writes_that_only_a_returning_mirror_has_applied() {
 fn a_truncation_leaves_corruption_in_an_earlier_segment_to_be_found_later() {
     let summary = Runner::new(Suite::Shard).run_seeds(96_001_305..96_001_306, 1);
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
-    assert_eq!(summary.stats.corrupted_blocks, 1);
+    assert!(summary.stats.truncations_after_corruption > 0, "{:?}", summary.stats);
+    assert!(summary.stats.scrub_findings > 0, "{:?}", summary.stats);
 }
 
 #[test]

@@ -148,6 +148,13 @@ impl ShardSim {
         self.survive_dead_nodes(self.primary(0), |_| true);
         self.heal();
         self.converge();
+
+        for node in 0..self.nodes.len() {
+            if self.violation.is_none() && self.scrub_and_restart(node) {
+                self.start_clients();
+                self.converge();
+            }
+        }
         self.finish()
     }
 

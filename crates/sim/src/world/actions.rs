@@ -9,7 +9,7 @@ use outrigger_wal::internals::disk::{Disk as _, DiskOp, OpId};
 use outrigger_wal::internals::format::BlockHeader;
 use outrigger_wal::{Block, DiskError, Epoch, FileId, Lsn, RunningHash, Shortage};
 
-use super::node::DiskActivity;
+use super::node::{Completion, DiskActivity};
 use super::trace_format::format_action;
 use super::{ControlPlane, Exit, World};
 
@@ -251,12 +251,18 @@ impl<C: ControlPlane> World<C> {
         let is_refused =
             matches!(truncated.log, Err(outrigger_wal::Error::Io(DiskError::Refused { .. })));
         self.stats.refused_truncations += u64::from(is_refused);
+        let is_still_corrupt =
+            truncated.log.is_ok() && self.nodes[node].shadow.corrupt_block.is_some();
+        self.stats.truncations_after_corruption += u64::from(is_still_corrupt);
 
         let input = Input::LogTruncated(Box::new(truncated.log));
         let delay = self.rng.micros(100..30_000);
         self.after_if_alive(delay, self.process_id(node), move |world| world.deliver(node, input));
+        self.deliver_completions(node, truncated.completions);
+    }
 
-        for (op, result) in truncated.completions {
+    pub(super) fn deliver_completions(&mut self, node: usize, completions: Vec<Completion>) {
+        for (op, result) in completions {
             self.deliver(node, Input::Io(op, result));
         }
     }

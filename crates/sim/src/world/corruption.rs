@@ -4,6 +4,8 @@
 //! Corruption never exceeds what the safety rules cover: one block or two adjacent ones per run,
 //! and never the only good slot. The checker verifies what recovery does with it.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use outrigger_replica::internals::ControlFile;
 use outrigger_wal::internals::format::BlockHeader;
@@ -28,13 +30,31 @@ impl<C: ControlPlane> World<C> {
             return self.lose_or_misplace_write(node, &mut corrupt, next);
         }
 
-        let at = corrupt.start.0 + self.faults.below(stored);
+        if self.flip_bit(node, corrupt, stored) {
+            self.maybe_kill(node);
+        }
+    }
+
+    /// Flips a bit in a durable block that starts in this range, and lets the replica run on.
+    /// Returns `false` if there is no such block.
+    pub fn corrupt_block_in(&mut self, node: usize, range: Range<Lsn>) -> bool {
+        let mut blocks = durable_blocks(&self.nodes[node]);
+        blocks.retain(|(block, _)| range.contains(&block.start));
+        let picked = self.faults.pick(&blocks).copied();
+        picked.is_some_and(|(block, stored)| self.flip_bit(node, block, stored))
+    }
+
+    fn flip_bit(&mut self, node: usize, block: CorruptBlock, stored_len: u64) -> bool {
+        let at = block.start.0 + self.faults.below(stored_len);
         let bit = u8::try_from(self.faults.below(8)).unwrap_or(0);
         let file = FileId::Segment(at / SEGMENT_BYTES);
-        self.trace(|| format!("a bit flips on n{node} at {}, in {corrupt:?}", Lsn(at)));
-        if self.nodes[node].disk.flip_bit(file, at % SEGMENT_BYTES, bit) {
-            self.on_corrupted(node, corrupt);
+        self.trace(|| format!("a bit flips on n{node} at {}, in {block:?}", Lsn(at)));
+
+        let is_flipped = self.nodes[node].disk.flip_bit(file, at % SEGMENT_BYTES, bit);
+        if is_flipped {
+            self.record_corruption(node, block);
         }
+        is_flipped
     }
 
     /// Simulates a device that lost the write of a block's first page, or wrote it over the next
@@ -60,13 +80,17 @@ impl<C: ControlPlane> World<C> {
 
         self.trace(|| format!("the device of n{node} lost or misdirected a write: {corrupt:?}"));
         if done {
-            self.on_corrupted(node, *corrupt);
+            self.record_corruption(node, *corrupt);
+            self.maybe_kill(node);
         }
     }
 
-    fn on_corrupted(&mut self, node: usize, corrupt: CorruptBlock) {
+    fn record_corruption(&mut self, node: usize, corrupt: CorruptBlock) {
         self.stats.corrupted_blocks += 1;
         self.nodes[node].shadow.corrupt_block = Some(corrupt);
+    }
+
+    fn maybe_kill(&mut self, node: usize) {
         if self.faults.chance_per_mille(700) {
             self.kill(node);
         }

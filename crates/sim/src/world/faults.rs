@@ -340,6 +340,13 @@ impl<C: ControlPlane> World<C> {
             self.nodes[node].clock.set_drift(self.now, 0);
             self.resume(node);
         }
+
+        // By the end of the run, most corrupt blocks have been recycled.
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].shadow.corrupt_block.is_some() {
+                self.scrub_and_restart(node);
+            }
+        }
         C::heal(self);
     }
 

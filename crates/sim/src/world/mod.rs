@@ -26,6 +26,7 @@ mod rebuild;
 mod repair;
 mod rows;
 mod run;
+mod scrub;
 mod shard;
 mod slow_store;
 mod stale_frames;

@@ -31,7 +31,7 @@ pub(crate) const SEGMENT_BYTES: u64 = 1 << 20;
 const BLOCKING_OPS: u64 = u64::MAX / 2;
 
 /// A completed disk operation.
-type Completion = (OpId, Result<DiskOutput, DiskError>);
+pub(super) type Completion = (OpId, Result<DiskOutput, DiskError>);
 
 pub(crate) const fn instance(node: usize) -> InstanceId {
     InstanceId(node as u128 + 1)
@@ -286,14 +286,11 @@ impl Node {
         let core = &self.process.as_ref()?.core;
         let options = core.truncation_options(at, hash);
 
-        self.disk.set_immediate(true);
-        let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };
-        let log = recover(&mut exclusive, &options).and_then(|found| {
+        let (log, completions) = ExclusiveDisk::run(&mut self.disk, |disk| recover(disk, &options));
+        let log = log.and_then(|found| {
             found.ok_or_else(|| Error::NoLog { directory: "the simulated disk".to_owned() })
         });
-        let completions = exclusive.other_completions;
 
-        self.disk.set_immediate(false);
         let verdict = match &log {
             Ok(recovered) => {
                 let durable_floor = core.control().durable.valid_up_to(&recovered.epochs);
@@ -308,9 +305,23 @@ impl Node {
 }
 
 /// Collects the completions of other operations while one caller uses the disk synchronously.
-struct ExclusiveDisk<'a> {
+pub(super) struct ExclusiveDisk<'a> {
     disk: &'a mut SimDisk,
     other_completions: Vec<Completion>,
+}
+
+impl ExclusiveDisk<'_> {
+    /// Returns the result of `work`, and the operations of the core that completed meanwhile.
+    pub(super) fn run<T>(
+        disk: &mut SimDisk,
+        work: impl FnOnce(&mut ExclusiveDisk<'_>) -> T,
+    ) -> (T, Vec<Completion>) {
+        disk.set_immediate(true);
+        let mut exclusive = ExclusiveDisk { disk, other_completions: Vec::new() };
+        let result = work(&mut exclusive);
+        exclusive.disk.set_immediate(false);
+        (result, exclusive.other_completions)
+    }
 }
 
 impl Disk for ExclusiveDisk<'_> {

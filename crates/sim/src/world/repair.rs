@@ -1,11 +1,14 @@
 //! Repairs a replica that refuses to open because durable blocks of its log are corrupt. It copies
 //! them from another running replica, as a rebuild does first.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use outrigger_replica::Role;
 use outrigger_replica::internals::{
     LogSource, RepairError, RepairJob, ReplicaSummary, find_corrupt_ranges, read_blocks,
 };
+use outrigger_wal::internals::disk::Disk;
 use outrigger_wal::{DiskError, FileId, Lsn};
 
 use super::node::{LOG, Node, NodeState, SEGMENT_BYTES};
@@ -36,6 +39,19 @@ impl LogSource for PeerLog<'_> {
         let to = from.saturating_add(usize::try_from(len).unwrap_or(usize::MAX)).min(bytes.len());
         Ok(bytes.slice(from..to))
     }
+}
+
+/// Replaces a range of the log on this disk with the blocks of another node.
+pub(super) fn copy_range(
+    disk: &mut dyn Disk,
+    range: Range<Lsn>,
+    from: &Node,
+) -> Result<(), RepairError> {
+    let mut job = RepairJob::start(disk, LOG, SEGMENT_BYTES, range)?;
+    while let Some(missing) = job.missing() {
+        job.handle_response(disk, read_blocks(&mut PeerLog(from), missing))?;
+    }
+    job.install(disk)
 }
 
 impl<C: ControlPlane> World<C> {
@@ -90,14 +106,7 @@ impl<C: ControlPlane> World<C> {
             let found = find_corrupt_ranges(&mut disk, SEGMENT_BYTES);
             let ranges = found.map_err(|error| RepairError::Refused(error.to_string()))?;
             for range in &ranges {
-                let mut job = RepairJob::start(&mut disk, LOG, SEGMENT_BYTES, range.clone())?;
-                while let Some(missing) = job.missing() {
-                    job.handle_response(
-                        &mut disk,
-                        read_blocks(&mut PeerLog(&self.nodes[from]), missing),
-                    )?;
-                }
-                job.install(&mut disk)?;
+                copy_range(&mut disk, range.clone(), &self.nodes[from])?;
             }
 
             Ok(ranges.len())
