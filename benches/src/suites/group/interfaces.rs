@@ -17,6 +17,7 @@ use outrigger::{
 };
 use outrigger_testkit::Error;
 use outrigger_wal::Lsn;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -45,6 +46,8 @@ enum Case {
     Bulk(Field, usize, u64),
     /// A `Vec<u8>` of this size, beside `Bytes`.
     ByteVec(CommandEncoding, usize),
+    /// Local reads from this many threads, beside the same state under a lock.
+    LocalReads(usize),
     SnapshotPause,
     Snapshot(Field),
     Restart(Field),
@@ -95,7 +98,7 @@ const fn named(sessions: u64) -> Case {
 
 const READERS: Load = Load { request: Request::Read, ..writers(256) };
 
-const CASES: [(&str, Case, Aim); 21] = [
+const CASES: [(&str, Case, Aim); 23] = [
     ("mirror, 1 writer", through_a_mirror(writers(1)), Aim::Informational),
     ("mirror, 64 writers", through_a_mirror(writers(64)), RatioAtLeast(0.7)),
     ("mirror, 256 readers", through_a_mirror(READERS), RatioAtLeast(1.0)),
@@ -104,6 +107,8 @@ const CASES: [(&str, Case, Aim); 21] = [
         beside(writers(1), 1, Request::AwaitedWrite),
         RatioAtLeast(0.5),
     ),
+    ("local reads, 1 thread", Case::LocalReads(1), Aim::Informational),
+    ("local reads, 2 threads", Case::LocalReads(2), Aim::Informational),
     ("named, 256 sessions", named(256), RatioAtLeast(0.7)),
     ("named, 4,000 sessions", named(4_000), RatioAtLeast(0.7)),
     ("named, a session for each write", named(u64::MAX), RatioAtLeast(0.7)),
@@ -229,6 +234,7 @@ impl Suite<'_> {
             Case::Bulk(field, bytes, tasks) => {
                 ("MB/s", self.bulk(Load { tasks, ..large(field, bytes) }, bytes).await?)
             }
+            Case::LocalReads(threads) => ("per s", self.local_reads(threads).await?),
             Case::SnapshotPause => ("ms", self.snapshot_pause().await?),
             Case::Snapshot(field) => ("s", self.snapshot(field).await?),
             Case::Restart(field) => ("s", self.restart(field).await?),
@@ -278,6 +284,21 @@ impl Suite<'_> {
         let row = paired(self.rounds, ours, bare).await?;
         close(nodes).await?;
         Ok(Row { raw_method: Some("three files at once, without a network".to_owned()), ..row })
+    }
+
+    async fn local_reads(&self, threads: usize) -> Result<Row, Error> {
+        let nodes = self.open::<false>(3).await?;
+        let locked = RwLock::new(nodes[1].read(ReadLevel::Local, Rows::clone).await?);
+
+        let ours = async || {
+            rate_on_threads(threads, async || {
+                Ok(nodes[1].read(ReadLevel::Local, |rows| rows.bytes_seen).await?)
+            })
+        };
+        let bare = async || rate_on_threads(threads, async || Ok(locked.read().bytes_seen));
+        let row = paired(self.rounds, ours, bare).await?;
+        close(nodes).await?;
+        Ok(Row { raw_method: Some("a read lock".to_owned()), ..row })
     }
 
     /// Times the longest write during a snapshot of the primary, and the comparison that follows it.
@@ -392,6 +413,34 @@ impl Suite<'_> {
         }
         Ok(nodes)
     }
+}
+
+/// Returns the calls per second of all threads. The calls are too short to be timed one by one.
+fn rate_on_threads(
+    threads: usize,
+    call: impl AsyncFn() -> Result<usize, Error> + Sync,
+) -> Result<f64, Error> {
+    const CALLS_PER_LOOK_AT_CLOCK: u64 = 1_000;
+
+    let began = Instant::now();
+    let repeat = async || {
+        let mut calls = 0;
+        while began.elapsed() < ROUND {
+            for _ in 0..CALLS_PER_LOOK_AT_CLOCK {
+                std::hint::black_box(call().await?);
+            }
+            calls += CALLS_PER_LOOK_AT_CLOCK;
+        }
+        Ok::<_, Error>(calls)
+    };
+    let run = || tokio::runtime::Builder::new_current_thread().build()?.block_on(repeat());
+
+    let calls = std::thread::scope(|scope| {
+        let running = Vec::from_iter((0..threads).map(|_| scope.spawn(run)));
+        let calls = running.into_iter().map(|it| it.join().map_err(|_| "a reader has panicked")?);
+        calls.sum::<Result<u64, Error>>()
+    })?;
+    Ok(as_f64(calls) / began.elapsed().as_secs_f64())
 }
 
 async fn close<S: StateMachine>(nodes: Vec<Node<S>>) -> Result<(), Error> {

@@ -133,7 +133,11 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
         store.for_reader(|| replica.serving_epoch())
     }
 
-    fn read<T>(reader: &StoreRef<S>, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
+    fn read<T>(
+        _: &EngineStore<S>,
+        reader: &StoreRef<S>,
+        look: impl FnOnce(&S) -> T,
+    ) -> Result<T, StoreError> {
         Ok(look(reader))
     }
 

@@ -6,6 +6,7 @@
 //! reporting depends on the replica.
 
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use outrigger_net::internals::Port;
@@ -40,9 +41,11 @@ pub(crate) struct LocalNode {
     pub(crate) build: BuildId,
     pub(crate) inbox: Inbox,
     pub(crate) vote: LocalVote,
-    /// Only the control task writes `status` and `routing_state`.
+    /// Only the control task writes `status`, `routing_state` and `allows_local_reads`.
     pub(crate) status: watch::Sender<NodeStatus>,
     pub(crate) routing_state: RwLock<RoutingState>,
+    /// What a local read would conclude from those two, without their locks.
+    pub(crate) allows_local_reads: AtomicBool,
     /// Whether the core has cancelled the latest fetch of the primary's state.
     pub(crate) is_fetch_cancelled: watch::Sender<bool>,
     pub(crate) writes: Arc<Limit>,
@@ -84,6 +87,7 @@ impl LocalNode {
             inbox,
             status: watch::Sender::default(),
             routing_state: RwLock::new(RoutingState { group, ..RoutingState::default() }),
+            allows_local_reads: AtomicBool::new(false),
             is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),

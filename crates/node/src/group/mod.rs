@@ -44,10 +44,11 @@ mod write;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use arc_swap::ArcSwapOption;
 use outrigger_replica::ReadLevel;
 use outrigger_replica::internals::RequestPort;
 use outrigger_wal::Lsn;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::control::inbox::Inbox;
@@ -129,7 +130,7 @@ struct Shared<S: ReplicatedState> {
     options: Arc<S::Options>,
     /// `None` while the node is empty, is being rebuilt, or is closed. A replica is taken out
     /// before it is closed, so that a feed can tell a closed log from a corrupt one.
-    running: RwLock<Option<Arc<Running<S>>>>,
+    running: ArcSwapOption<Running<S>>,
     /// Serves the node's port whenever the replica is closed. `None` once the node has withdrawn.
     requests: Mutex<Option<RequestPort>>,
     /// Interrupts whatever would keep the node from closing.
@@ -231,7 +232,7 @@ impl<S: ReplicatedState> Node<S> {
         let forwarder = Arc::new(Forwarder::new(control.handle().clone(), local.tls().cloned()));
         let shared = Arc::new(Shared {
             options,
-            running: RwLock::default(),
+            running: ArcSwapOption::empty(),
             requests: Mutex::default(),
             closing: watch::Sender::new(false),
             write_batches: WriteBatches::new(
@@ -448,7 +449,7 @@ impl<S: ReplicatedState> Node<S> {
 
 impl<S: ReplicatedState> Shared<S> {
     fn running(&self) -> Option<Arc<Running<S>>> {
-        self.running.read().clone()
+        self.running.load_full()
     }
 }
 

@@ -1,5 +1,6 @@
 //! Connects a [`StateHandle`](crate::StateHandle) to the replica of a node.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,8 +18,16 @@ use crate::{Error, ErrorKind};
 impl<S: ReplicatedState> Owner<S> for Shared<S> {
     fn open_state(&self) -> Option<Arc<OpenState<S>>> {
         let is_open = self.local.routing_state.read().is_open;
-        let running = self.running.read();
+        let running = self.running.load();
         running.as_ref().filter(|_| is_open).map(|running| Arc::clone(&running.state))
+    }
+
+    fn lend_for_local_read(&self, read: &mut dyn FnMut(&OpenState<S>)) {
+        if self.local.allows_local_reads.load(Ordering::Acquire)
+            && let Some(running) = &*self.running.load()
+        {
+            read(&running.state);
+        }
     }
 
     fn waiting(&self) -> Option<String> {

@@ -39,8 +39,11 @@ impl<S: ReplicatedState> StateHandle<S> {
 impl<S: ReplicatedState> Blocking<&StateHandle<S>> {
     /// As [`StateHandle::read`].
     pub fn read<T>(self, level: ReadLevel, look: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
-        // Within `block_on`, a task that `look` spawns would run on the node's thread.
-        let (found, seen) = self.0.block_on(self.0.readable(level))?.look(look)?;
+        let (found, seen) = match self.0.look_at_once(level, look) {
+            Ok(looked) => looked?,
+            // Within `block_on`, a task that `look` spawns would run on the node's thread.
+            Err(look) => self.0.block_on(self.0.readable(level))?.look(look)?,
+        };
         self.0.block_on(self.0.owner.settle(seen))?;
         Ok(found)
     }

@@ -46,6 +46,12 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
         Some(Arc::clone(&self.state))
     }
 
+    fn lend_for_local_read(&self, read: &mut dyn FnMut(&OpenState<S>)) {
+        if !self.state.replica.has_stopped() {
+            read(&self.state);
+        }
+    }
+
     fn check_open(&self) -> Result<(), Error> {
         check_open(&self.state.replica.status())
     }

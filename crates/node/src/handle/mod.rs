@@ -105,6 +105,10 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
     /// A rebuild waits for the holders of the result, so it must not be held during a long wait.
     fn open_state(&self) -> Option<Arc<OpenState<S>>>;
 
+    /// Calls `read` with the open state, unless [`Self::check_can_read`] might refuse a local read.
+    /// This writes to no memory that readers share, so that they do not slow each other down.
+    fn lend_for_local_read(&self, read: &mut dyn FnMut(&OpenState<S>));
+
     /// Returns why the replica is not open yet, if the owner knows what it waits for.
     fn waiting(&self) -> Option<String> {
         None

@@ -8,11 +8,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use outrigger_replica::{ReadLevel, Replica};
+use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Owner, PATIENT_INTERVAL, StateHandle};
+use super::{OpenState, Owner, PATIENT_INTERVAL, StateHandle};
 use crate::process::{blocking_task, on_runtime};
 use crate::state_machine::{ReplicatedState, Seen};
 use crate::{Error, ErrorKind};
@@ -47,9 +47,34 @@ impl<S: ReplicatedState> StateHandle<S> {
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
-        let (found, seen) = self.readable(level).await?.look(look)?;
+        let (found, seen) = match self.look_at_once(level, look) {
+            Ok(looked) => looked?,
+            Err(look) => self.readable(level).await?.look(look)?,
+        };
         self.owner.settle(seen).await?;
         Ok(found)
+    }
+
+    /// Calls `look` if the read has nothing to wait for, and returns it otherwise.
+    pub(super) fn look_at_once<T, F: FnOnce(&S::View) -> T>(
+        &self,
+        level: ReadLevel,
+        look: F,
+    ) -> Result<Result<(T, Seen), Error>, F> {
+        if level != ReadLevel::Local {
+            return Err(look);
+        }
+
+        let mut outcome = Some(Err(look));
+        self.owner.lend_for_local_read(&mut |state| {
+            if state.has_caught_up()
+                && let Some(reader) = S::reader(&state.store, &state.replica)
+                && let Some(Err(look)) = outcome.take()
+            {
+                outcome = Some(Ok(state.look(&reader, look)));
+            }
+        });
+        outcome.unwrap_or_else(|| Ok(Err(super::no_replica())))
     }
 
     /// As [`Self::read`], but calls `look` on one of Tokio's threads for blocking work. Use it for
@@ -139,13 +164,23 @@ fn too_many_reads() -> Error {
 /// A state that is recent enough for a read.
 pub(crate) struct Readable<S: ReplicatedState> {
     reader: S::Reader,
-    replica: Replica,
+    state: Arc<OpenState<S>>,
 }
 
 impl<S: ReplicatedState> Readable<S> {
     pub(super) fn look<T>(self, look: impl FnOnce(&S::View) -> T) -> Result<(T, Seen), Error> {
-        let found = S::read(&self.reader, look)?;
-        Ok((found, S::seen(&self.reader, &self.replica)))
+        self.state.look(&self.reader, look)
+    }
+}
+
+impl<S: ReplicatedState> OpenState<S> {
+    fn look<T>(
+        &self,
+        reader: &S::Reader,
+        look: impl FnOnce(&S::View) -> T,
+    ) -> Result<(T, Seen), Error> {
+        let found = S::read(&self.store, reader, look)?;
+        Ok((found, S::seen(reader, &self.replica)))
     }
 }
 
@@ -201,7 +236,7 @@ impl<S: ReplicatedState> dyn Owner<S> {
 
     /// Returns how far the replica has applied the log, once it has caught up.
     pub(crate) async fn applied(&self, deadline: Instant) -> Result<Lsn, Error> {
-        Ok(self.readable(ReadLevel::Local, deadline).await?.replica.status().applied)
+        Ok(self.readable(ReadLevel::Local, deadline).await?.state.replica.status().applied)
     }
 
     pub(crate) async fn try_readable(
@@ -234,9 +269,10 @@ impl<S: ReplicatedState> dyn Owner<S> {
             replica.readable(level, time_left()).await?;
         }
 
-        let reader = S::reader(&state()?.store, &replica)
+        let state = state()?;
+        let reader = S::reader(&state.store, &replica)
             .ok_or_else(|| Error::new(ErrorKind::CatchingUp, "the store is being reopened"))?;
-        Ok(Readable { reader, replica })
+        Ok(Readable { reader, state })
     }
 
     /// Waits until everything that a reader has seen is committed.

@@ -107,7 +107,7 @@ fn a_command_in_parts_is_applied_once_or_not_at_all_wherever_a_snapshot_or_a_cra
             store
         },
         |amount| on_disk_tests::Command::Add(1, amount),
-        |store| External::read(store, |tables: &Tables| tables.balance(1)).unwrap(),
+        |store| External::read(store, &(), |tables: &Tables| tables.balance(1)).unwrap(),
     );
 }
 

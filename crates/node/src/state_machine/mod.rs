@@ -151,7 +151,7 @@ pub trait ReplicatedState: 'static {
     /// The store that the log drives.
     #[doc(hidden)]
     type Store: StateStore + 'static;
-    /// Keeps the store open for one read.
+    /// What one read needs besides the store.
     #[doc(hidden)]
     type Reader: Send + 'static;
 
@@ -233,8 +233,11 @@ pub trait ReplicatedState: 'static {
     /// # Errors
     /// The state machine has failed, and may have applied a part of a command.
     #[doc(hidden)]
-    fn read<T>(reader: &Self::Reader, look: impl FnOnce(&Self::View) -> T)
-    -> Result<T, StoreError>;
+    fn read<T>(
+        store: &Self::Store,
+        reader: &Self::Reader,
+        look: impl FnOnce(&Self::View) -> T,
+    ) -> Result<T, StoreError>;
 
     /// Returns the replies of the store, and the callers that wait for them.
     #[doc(hidden)]
@@ -263,7 +266,7 @@ impl<S: StateMachine> ReplicatedState for S {
     type Options = ();
     type View = S;
     type Store = MachineStore<S>;
-    type Reader = Arc<MachineStore<S>>;
+    type Reader = ();
 
     const MAY_APPLY_INLINE: bool = S::APPLIES_INLINE;
     const CODEC: CommandCodec<S::Command, S::Reply> = CommandCodec::new(S::ENCODING);
@@ -288,11 +291,11 @@ impl<S: StateMachine> ReplicatedState for S {
         store.prepare_fingerprint()
     }
 
-    fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {
-        Some(Arc::clone(store))
+    fn reader(_: &Arc<Self::Store>, _: &Replica) -> Option<()> {
+        Some(())
     }
 
-    fn read<T>(store: &Self::Reader, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
+    fn read<T>(store: &Self::Store, (): &(), look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
         store.read(look)
     }
 
@@ -311,7 +314,7 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type Options = M::Options;
     type View = M;
     type Store = OnDiskStore<M>;
-    type Reader = Arc<OnDiskStore<M>>;
+    type Reader = ();
 
     const MAY_APPLY_INLINE: bool = M::APPLIES_INLINE;
     const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
@@ -328,11 +331,11 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
         store.lock = Some(lock);
     }
 
-    fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {
-        Some(Arc::clone(store))
+    fn reader(_: &Arc<Self::Store>, _: &Replica) -> Option<()> {
+        Some(())
     }
 
-    fn read<T>(store: &Self::Reader, look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {
+    fn read<T>(store: &Self::Store, (): &(), look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {
         Ok(look(store.machine()))
     }
 

@@ -124,6 +124,13 @@ impl Replica {
         self.within(timeout, confirm_primary(&self.shared)).await
     }
 
+    /// Returns whether this replica has failed or was closed. Unlike the status, this takes no lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_stopped(&self) -> bool {
+        self.shared.applied.has_failed()
+    }
+
     /// Tells the mirrors of this primary at once what is committed, because a reader waits on one.
     #[doc(hidden)]
     pub fn announce_commit(&self) {

@@ -130,6 +130,12 @@ impl Watermark {
         self.wake_tasks(Lsn(u64::MAX));
     }
 
+    /// Returns whether [`Watermark::fail`] was called.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
+    }
+
     /// Wakes the tasks that wait for `reached` or less, outside the lock. If that LSN has not been
     /// reached, they go on waiting when they are polled.
     pub fn wake_tasks(&self, reached: Lsn) {

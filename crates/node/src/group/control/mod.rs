@@ -8,6 +8,7 @@ pub(super) mod vote;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outrigger_net::internals::rpc::RpcError;
@@ -23,8 +24,8 @@ use super::rpc::protocol::{NodeRequest, NodeResponse, ask_within};
 use super::storage::directory;
 use crate::error::{Error, ErrorKind};
 use crate::node_core::{
-    Action, Failure, FileJob, Input, NodeCore, NodeStatus, Question, Readiness, RequestId,
-    Response, Timeouts,
+    Action, Failure, FileJob, Input, NodeCore, NodeRole, NodeStatus, Question, Readiness,
+    RequestId, Response, Timeouts,
 };
 use crate::voter_client::{VoterConnection, log_voters_event};
 
@@ -112,15 +113,23 @@ impl Control {
     }
 
     fn publish(&self) {
+        let routing_state = self.core.routing_state();
+        let status = self.core.status();
+
+        // ORDER: whoever sees a failure or a removal in the status must find reads refused.
+        let allows_local_reads = routing_state.is_open
+            && !routing_state.is_removed
+            && status.role != NodeRole::Witness
+            && status.failed.is_none();
+        self.local.allows_local_reads.store(allows_local_reads, Ordering::Release);
+
         // ORDER: a task that is woken by a new primary in the status must find that primary in the
         // routing state.
-        let routing_state = self.core.routing_state();
         let is_new_routing_state = *self.local.routing_state.read() != routing_state;
         if is_new_routing_state {
             *self.local.routing_state.write() = routing_state;
         }
 
-        let status = self.core.status();
         self.local.status.send_if_modified(|shown| {
             // These change with every write, so they are updated without waking subscribers.
             shown.commit = status.commit;
@@ -247,6 +256,7 @@ impl Drop for Control {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let error = Error::new(ErrorKind::Closed, "the control task of the node has panicked");
+            self.local.allows_local_reads.store(false, Ordering::Release);
             self.local.status.send_modify(|status| {
                 status.readiness = Readiness::Stopped;
                 status.failed = Some(Failure::System(error));

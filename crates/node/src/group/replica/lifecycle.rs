@@ -254,7 +254,7 @@ impl<S: ReplicatedState> Shared<S> {
 
     fn open_replica(&self) -> Result<(), Error> {
         let running = self.open_running()?;
-        *self.running.write() = Some(running);
+        self.running.store(Some(running));
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl<S: ReplicatedState> Shared<S> {
 
     /// Closes the replica, and waits until its store is closed too.
     async fn close_replica(&self, outvoted_at: Option<Lsn>) {
-        let Some(running) = self.running.write().take() else { return };
+        let Some(running) = self.running.swap(None) else { return };
         let store = Arc::clone(&running.store);
 
         blocking_task(move || close_for_replacement(&running, outvoted_at)).await;
@@ -388,7 +388,7 @@ impl<S: ReplicatedState> Shared<S> {
 
         // The port closes with its last listener, which may be that of the replica.
         drop(self.requests.lock().take());
-        let running = self.running.write().take();
+        let running = self.running.swap(None);
         running.map_or(Ok(()), |running| running.member.close())
     }
 
@@ -451,7 +451,7 @@ impl<S: ReplicatedState> Drop for Shared<S> {
     /// The control task outlives the node for a moment, and must not keep its directory locked.
     fn drop(&mut self) {
         self.local.port.close();
-        drop(self.running.get_mut().take());
+        self.running.store(None);
         self.local.unlock();
     }
 }

@@ -406,7 +406,7 @@ async fn an_inline_write_is_applied_even_if_its_future_is_not_polled_again() {
         let mut write = pin!(primary.write_with(EMPTY, INLINE));
         is_pending(write.as_mut()).await;
         // A read through the node would wake the apply thread.
-        let applied = || <Journal as ReplicatedState>::read(&running.store, |it| it.0.len());
+        let applied = || <Journal as ReplicatedState>::read(&running.store, &(), |it| it.0.len());
         assert!(replica(&first).wait_until(LONG, |_| applied().unwrap() == written));
     }
 }

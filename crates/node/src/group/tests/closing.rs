@@ -17,7 +17,7 @@ use super::state::{open_all, without_failover};
 use super::{Counters, Group, add};
 use crate::engine::test_ledger::{Leak, Ledger};
 use crate::group::{Node, WriteError};
-use crate::{Engine, ErrorKind};
+use crate::{Engine, ErrorKind, StateHandle};
 
 type LedgerNode = Node<Engine<Ledger>>;
 
@@ -177,4 +177,46 @@ async fn a_node_that_was_shut_down_refuses_writes_for_good() {
             assert!(matches!(written, Err(WriteError::Closed { .. })), "{written:?}");
         }
     }
+}
+
+async fn read_locally(handle: &StateHandle<Counters>) -> Result<(), ErrorKind> {
+    handle.read(ReadLevel::Local, |_| ()).await.map_err(|error| error.kind())
+}
+
+#[tokio::test]
+async fn a_node_refuses_local_reads_as_soon_as_its_status_shows_a_failure() {
+    let group = Group::new(1);
+    let node = group.open(0).await;
+    assert_eq!(read_locally(node.handle()).await, Ok(()));
+
+    // This is the handle that an instance of a cluster has.
+    let running = node.shared.running().unwrap();
+    let replica = running.member.replica().clone();
+    let fixed = StateHandle::of_replica(replica, Arc::clone(&running.store)).unwrap();
+    assert_eq!(read_locally(&fixed).await, Ok(()));
+
+    // The counter overflows, so `apply` panics.
+    node.write(add("a")).await.unwrap();
+    node.write(("a".to_owned(), u64::MAX)).await.unwrap_err();
+    node.failed().await;
+    assert_eq!(read_locally(node.handle()).await, Err(ErrorKind::Closed));
+    assert_eq!(read_locally(&fixed).await, Err(ErrorKind::Closed));
+}
+
+#[tokio::test]
+async fn a_node_that_was_removed_or_shut_down_refuses_local_reads() {
+    let group = Group::new(3);
+    let nodes = open_all::<Counters>(|at| (without_failover(&group, at), ())).await;
+    for node in &nodes {
+        assert_eq!(read_locally(node.handle()).await, Ok(()));
+    }
+
+    let state = super::GroupState::read(&group.peers, None).await.unwrap();
+    state.remove_node(group.peers[2].clone(), TIMEOUT).await.unwrap();
+    let is_removed = async || nodes[2].shared.local.routing_state.read().is_removed;
+    eventually_async("the node knows that it was removed", is_removed).await;
+    assert_eq!(read_locally(nodes[2].handle()).await, Err(ErrorKind::Closed));
+
+    nodes[1].clone().shutdown().await.unwrap();
+    assert_eq!(read_locally(nodes[1].handle()).await, Err(ErrorKind::Closed));
 }

@@ -135,7 +135,7 @@ impl ReplicatedState for Gated {
     type Options = ();
     type View = Accounts;
     type Store = OnDiskStore<Accounts>;
-    type Reader = Arc<Self::Store>;
+    type Reader = ();
 
     const CODEC: crate::state_machine::CommandCodec<Command, u64> = OnDisk::<Accounts>::CODEC;
 
@@ -157,12 +157,16 @@ impl ReplicatedState for Gated {
         OnDisk::<Accounts>::keep_locked(store, lock);
     }
 
-    fn reader(store: &Arc<Self::Store>, _: &outrigger_replica::Replica) -> Option<Self::Reader> {
-        Some(Arc::clone(store))
+    fn reader(_: &Arc<Self::Store>, _: &outrigger_replica::Replica) -> Option<()> {
+        Some(())
     }
 
-    fn read<T>(store: &Self::Reader, look: impl FnOnce(&Accounts) -> T) -> Result<T, StoreError> {
-        OnDisk::<Accounts>::read(store, look)
+    fn read<T>(
+        store: &Self::Store,
+        (): &(),
+        look: impl FnOnce(&Accounts) -> T,
+    ) -> Result<T, StoreError> {
+        OnDisk::<Accounts>::read(store, &(), look)
     }
 
     fn were_skipped(_: &Self::Store, _: &[Lsn]) -> Option<Vec<bool>> {

@@ -48,7 +48,7 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     type Options = M;
     type View = M;
     type Store = ExternalStore<M>;
-    type Reader = Arc<ExternalStore<M>>;
+    type Reader = ();
 
     const RESTORES_VALUE: bool = true;
     const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
@@ -82,12 +82,12 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
         store.lock = Some(lock);
     }
 
-    fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {
-        Some(Arc::clone(store))
+    fn reader(_: &Arc<Self::Store>, _: &Replica) -> Option<()> {
+        Some(())
     }
 
     /// It takes no lock, because `apply` may be waiting for a task on the reader's thread.
-    fn read<T>(store: &Self::Reader, look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {
+    fn read<T>(store: &Self::Store, (): &(), look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {
         store.failure.check()?;
         let found = look(&store.kind.machine);
 

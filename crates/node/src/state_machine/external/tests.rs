@@ -496,7 +496,7 @@ fn a_panic_or_a_command_that_fails_halfway_makes_the_store_unusable() {
         let error = add().and_then(|()| store.checkpoint()).unwrap_err();
         assert_eq!(error.shortage(), None, "{method}");
         assert_eq!(add(), Err(error.clone()));
-        assert_eq!(External::read(&store, |_: &Tables| ()), Err(error));
+        assert_eq!(External::read(&store, &(), |_: &Tables| ()), Err(error));
     }
 }
 
@@ -512,7 +512,7 @@ fn commands_and_reads_go_on_during_a_save_and_stay_out_of_it() {
         eventually("the save has begun", || site.tables.has_called("save"));
 
         write(&store, None, &Command::Add(1, 1)).unwrap();
-        assert_eq!(External::read(&store, |tables: &Tables| tables.balance(1)), Ok(6));
+        assert_eq!(External::read(&store, &(), |tables: &Tables| tables.balance(1)), Ok(6));
         assert!(store.is_busy());
         drop(held);
         assert_eq!(checkpoint.join().unwrap(), Ok(Lsn(20)));
