@@ -15,8 +15,14 @@ use crate::output::print_error;
 
 /// Describes a cluster on loopback with one primary on each host, in a new directory below `dir`.
 pub(super) fn spec(dir: &Path, hosts: u8, segment_bytes: u64) -> Result<ClusterSpec, Error> {
+    // The server's own executable has another allocator than this one.
+    let program = match std::env::var_os("OUTRIGGER_PROGRAM") {
+        Some(program) => std::path::absolute(program)?,
+        None => std::env::current_exe()?,
+    };
+
     Ok(ClusterSpec {
-        program: std::env::current_exe()?,
+        program,
         dir: super::run_dir(dir)?,
         hosts,
         segments_per_host: 1,

@@ -4,10 +4,13 @@
 //! A pause is the time between two acknowledgements of writers that write one row after the other.
 //! Some go through the coordinator's port, others directly to the primary. Before each loss, all
 //! replicas are in sync and have their preferred roles.
+//!
+//! Two more times are reported for each killed primary, because no failover can be shorter: how long
+//! the process took to exit, and the longest pause of a [`BareWriter`] meanwhile.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
 use outrigger_cluster::internals::admin::ClusterState;
@@ -18,10 +21,11 @@ use outrigger_testkit::{
     longest_pause, retry, signal, switched_shards,
 };
 use outrigger_wal::ShardId;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, test_kill_process};
 use serde::Serialize;
 use tokio::time::sleep;
 
+use super::bare_writer::BareWriter;
 use super::{InterruptFlag, cluster, load_average};
 use crate::arguments::Common;
 use crate::output::{Verdict, print_error, print_json, print_line};
@@ -35,6 +39,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(20);
 /// The loss of a mirror changes no epoch, and an acknowledgement right after it may have been in
 /// flight. Only one that comes this much later shows that commits go on.
 const MIRROR_LOSS_TIME: Duration = Duration::from_millis(1_200);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const HOSTS: u8 = 4;
 const SEGMENT_BYTES: u64 = 8 << 20;
 const PATHS: [(WritePath, &str); 2] =
@@ -50,6 +55,9 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = value_parser!(u8).range(1..=64))]
     writers: u8,
+    /// Only kill primaries, and switch their roles back
+    #[arg(long)]
+    primaries_only: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -58,6 +66,7 @@ pub(crate) struct Options {
 struct Pauses {
     p50_ms: f64,
     max_ms: f64,
+    /// In the order of the runs.
     all_ms: Vec<f64>,
 }
 
@@ -92,9 +101,12 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             interrupts.check()?;
             run.kill(round, Role::Primary).await?;
             run.rebalance().await?;
-            run.kill(round + 1, Role::Mirror).await?;
-            run.isolate_host(round).await?;
-            run.rebalance().await?;
+            if !options.primaries_only {
+                run.kill(round + 1, Role::Mirror).await?;
+                run.isolate_host(round).await?;
+                run.rebalance().await?;
+            }
+
             acked += run.load.take_acks().len();
             if !options.common.json {
                 print_line(format_args!("{} of {}: {}", round + 1, options.runs, run.latest()))?;
@@ -102,11 +114,12 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         }
 
         let requests_failed = cluster::stop_load(&run.load).await;
-        let pauses = run.pauses.into_iter().map(|(name, mut all)| {
-            all.sort_by(f64::total_cmp);
-            let p50_ms = all.get(all.len() / 2).copied().unwrap_or_default();
-            let max_ms = all.last().copied().unwrap_or_default();
-            (name, Pauses { p50_ms, max_ms, all_ms: all })
+        let pauses = run.pauses.into_iter().map(|(name, all_ms)| {
+            let mut sorted = all_ms.clone();
+            sorted.sort_by(f64::total_cmp);
+            let p50_ms = sorted.get(sorted.len() / 2).copied().unwrap_or_default();
+            let max_ms = sorted.last().copied().unwrap_or_default();
+            (name, Pauses { p50_ms, max_ms, all_ms })
         });
 
         Ok::<_, Error>(Report {
@@ -165,6 +178,7 @@ pub(super) fn switchover_pauses(
 
 struct Run {
     load: Load,
+    bare: BareWriter,
     cluster: Cluster,
     /// Milliseconds, by event and path.
     pauses: BTreeMap<String, Vec<f64>>,
@@ -211,8 +225,8 @@ impl Loss {
 
         let first = own().filter(|ack| self.is_ended_by(ack)).map(|ack| ack.acked_at).min()?;
         // The new primary also reports writes that were in flight before. They do not count as
-        // acknowledged before the failure.
-        first.checked_sub(times.filter(|at| *at <= self.at).max()?)
+        // acknowledged before the failure. There may be no earlier one, if the disk has stalled.
+        first.checked_sub(times.filter(|at| *at <= self.at).max().unwrap_or(self.at))
     }
 }
 
@@ -224,9 +238,10 @@ impl Run {
             cluster::keep_files(&cluster);
         }
 
+        let bare = BareWriter::start(&cluster.spec.dir, Instant::now() - load.elapsed())?;
         let paths = PATHS.map(|(path, _)| path).repeat(writers.into());
         load.add_to_each_shard(&cluster, &paths, Duration::ZERO, 100)?;
-        Ok(Self { load, cluster, pauses: BTreeMap::new(), failed_in_rebalance: 0 })
+        Ok(Self { load, bare, cluster, pauses: BTreeMap::new(), failed_in_rebalance: 0 })
     }
 
     /// Waits until the cluster is healthy, and has been for a while. Returns its state, and the
@@ -245,9 +260,26 @@ impl Run {
         let pids = cluster::processes(&self.cluster, &state, shard, role);
         let loss = Loss::of(&state, shard, role, self.load.elapsed());
         signal(&pids, Signal::KILL);
-        self.wait_recovered(loss).await;
-        self.record(&format!("{}_killed", name(role)), loss, from);
+        let (exited_at, ()) = tokio::join!(self.wait_exited(&pids), self.wait_recovered(loss));
+        let longest = self.record(&format!("{}_killed", name(role)), loss, from);
+
+        if role == Role::Primary {
+            let bare = self.bare.longest_pause(loss.at..loss.at + longest)?;
+            self.add("primary_killed_bare_disk".to_owned(), bare);
+            self.add("primary_killed_exit".to_owned(), exited_at.checked_sub(loss.at));
+        }
         Ok(())
+    }
+
+    /// Returns when the processes were gone. Their connections stay open until then, and the kernel
+    /// first lets each of their threads finish its disk operation.
+    async fn wait_exited(&self, pids: &[Pid]) -> Duration {
+        let began = Instant::now();
+        let is_running = || pids.iter().any(|pid| test_kill_process(*pid).is_ok());
+        while is_running() && began.elapsed() < MAX_PAUSE {
+            sleep(EXIT_POLL_INTERVAL).await;
+        }
+        self.load.elapsed()
     }
 
     /// Isolates a host other than the coordinator's, a different one in each round.
@@ -313,12 +345,21 @@ impl Run {
     }
 
     /// Records the pauses of both paths, judged by the acknowledgements from index `from` on.
-    fn record(&mut self, event: &str, loss: Loss, from: usize) {
+    /// Returns the longer one.
+    fn record(&mut self, event: &str, loss: Loss, from: usize) -> Duration {
         let acks = self.load.acks_since(from);
+        let mut longest = Duration::ZERO;
         for (path, name) in PATHS {
-            let millis = loss.pause(&acks, path).unwrap_or(MAX_PAUSE).as_secs_f64() * 1e3;
-            self.pauses.entry(format!("{event}_{name}")).or_default().push(millis);
+            let pause = loss.pause(&acks, path);
+            longest = longest.max(pause.unwrap_or(MAX_PAUSE));
+            self.add(format!("{event}_{name}"), pause);
         }
+        longest
+    }
+
+    fn add(&mut self, name: String, pause: Option<Duration>) {
+        let millis = pause.unwrap_or(MAX_PAUSE).as_secs_f64() * 1e3;
+        self.pauses.entry(name).or_default().push(millis);
     }
 
     fn latest(&self) -> String {
@@ -352,6 +393,11 @@ mod tests {
         let acks = [(1, 10), (1, 20), (1, 89), (2, 90), (1, 95), (2, 100)];
         assert_eq!(pause(&acks, 30, Some(1), WritePath::Routed), Some(70));
         assert_eq!(pause(&acks, 30, Some(1), WritePath::Direct), None);
+    }
+
+    #[test]
+    fn writers_that_were_stalled_before_a_failover_count_as_recovered() {
+        assert_eq!(pause(&[(2, 90)], 30, Some(1), WritePath::Routed), Some(60));
     }
 
     #[test]

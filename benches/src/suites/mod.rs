@@ -6,6 +6,8 @@
 
 pub(crate) mod append;
 #[cfg(feature = "cluster")]
+mod bare_writer;
+#[cfg(feature = "cluster")]
 pub(crate) mod calm;
 #[cfg(feature = "cluster")]
 pub(crate) mod chaos;
