@@ -5,8 +5,8 @@
 //! Some go through the coordinator's port, others directly to the primary. Before each loss, all
 //! replicas are in sync and have their preferred roles.
 //!
-//! Two more times are reported for each killed primary, because no failover can be shorter: how long
-//! the process took to exit, and the longest pause of a [`BareWriter`] meanwhile.
+//! Two more times show what the machine has added: the longest pause of a [`BareWriter`] during each
+//! event, and how long a killed primary took to exit.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -261,14 +261,10 @@ impl Run {
         let loss = Loss::of(&state, shard, role, self.load.elapsed());
         signal(&pids, Signal::KILL);
         let (exited_at, ()) = tokio::join!(self.wait_exited(&pids), self.wait_recovered(loss));
-        let longest = self.record(&format!("{}_killed", name(role)), loss, from);
-
         if role == Role::Primary {
-            let bare = self.bare.longest_pause(loss.at..loss.at + longest)?;
-            self.add("primary_killed_bare_disk".to_owned(), bare);
             self.add("primary_killed_exit".to_owned(), exited_at.checked_sub(loss.at));
         }
-        Ok(())
+        self.record(&format!("{}_killed", name(role)), loss, from)
     }
 
     /// Returns when the processes were gone. Their connections stay open until then, and the kernel
@@ -301,7 +297,7 @@ impl Run {
             if let Some(shard) = self.cluster.shards().into_iter().find(is_here) {
                 let loss = Loss::of(&state, shard, role, isolated_at);
                 self.wait_recovered(loss).await;
-                self.record(&format!("host_cut_{}", name(role)), loss, from);
+                self.record(&format!("host_cut_{}", name(role)), loss, from)?;
             }
         }
 
@@ -321,7 +317,7 @@ impl Run {
         self.failed_in_rebalance += self.load.failures().requests - failed_before;
 
         for shard in switched_shards(&state) {
-            self.record("rebalance", Loss { shard, at, epoch: None }, from);
+            self.record("rebalance", Loss { shard, at, epoch: None }, from)?;
         }
         Ok(())
     }
@@ -345,8 +341,7 @@ impl Run {
     }
 
     /// Records the pauses of both paths, judged by the acknowledgements from index `from` on.
-    /// Returns the longer one.
-    fn record(&mut self, event: &str, loss: Loss, from: usize) -> Duration {
+    fn record(&mut self, event: &str, loss: Loss, from: usize) -> Result<(), Error> {
         let acks = self.load.acks_since(from);
         let mut longest = Duration::ZERO;
         for (path, name) in PATHS {
@@ -354,7 +349,11 @@ impl Run {
             longest = longest.max(pause.unwrap_or(MAX_PAUSE));
             self.add(format!("{event}_{name}"), pause);
         }
-        longest
+
+        // Only the pause after the loss of a primary is known to begin with the event.
+        let until = if loss.epoch.is_some() { loss.at + longest } else { Duration::MAX };
+        self.add(format!("{event}_bare_disk"), self.bare.longest_pause(loss.at..until)?);
+        Ok(())
     }
 
     fn add(&mut self, name: String, pause: Option<Duration>) {
