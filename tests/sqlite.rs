@@ -318,6 +318,10 @@ fn a_sqlite_primary_with_a_full_disk_refuses_writes_and_still_gives_snapshots() 
     let mut session = session(&node);
     write(&mut session, INSERT).unwrap();
 
+    // On a full disk the log deletes a segment that it is still preparing, which frees space again.
+    let next_segment = disk.0.path().join(&peers[0]).join("wal/0000000000000001.seg");
+    eventually("the log's next segment is ready", || next_segment.exists());
+
     let ballast = disk.fill(0);
     eventually("a checkpoint fails", || node.blocking().take_snapshot().is_err());
     write(&mut session, INSERT).unwrap_err();
