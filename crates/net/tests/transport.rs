@@ -12,7 +12,7 @@ use outrigger_net::internals::rpc::Service;
 use outrigger_net::internals::{
     Outbox, OutboxFull, PeerEvent, Side, TransportConfig, run_connection, split_blocks,
 };
-use outrigger_net::{Connection, Error, Message, RefusalReason};
+use outrigger_net::{Connection, Error, FrameLimits, Message, RefusalReason};
 use outrigger_wal::Lsn;
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf, duplex,
@@ -296,6 +296,28 @@ async fn an_unidentified_peer_uses_less_than_64_kib() {
 
         // Including the decoded greeting: 256 epochs of 64 bytes, and a little more.
         assert!(connection.reader.buffer_bytes() + 20 * 1024 < 64 * 1024);
+    }
+}
+
+#[tokio::test]
+async fn a_connection_keeps_no_memory_from_large_requests() {
+    let sizes = [960 << 10, 100, 1000 << 10, 16 << 10, 20 << 10, 0, 500 << 10, 500 << 10, 7];
+    let requests = sizes.map(|len: usize| {
+        let body = (0..len).map(|at| at.to_le_bytes()[1] ^ at.to_le_bytes()[0]).collect();
+        Message::Request { op: len as u64, service: Service::Rows, body }
+    });
+
+    let (here, mut raw) = duplex(8 << 20);
+    for request in &requests {
+        raw.write_all(&head(request)).await.unwrap();
+    }
+
+    let wait = Duration::from_secs(5);
+    let mut reader = Connection::new(here, wait, wait).reader;
+    reader.open(FrameLimits::REQUESTS);
+    for request in requests {
+        assert!(reader.next().await.unwrap().unwrap().message == request);
+        assert!(reader.buffer_bytes() <= 64 << 10, "{} bytes are kept", reader.buffer_bytes());
     }
 }
 

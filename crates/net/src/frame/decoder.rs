@@ -159,7 +159,15 @@ impl FrameDecoder {
 
     fn meta(&self, head: Head, src: &mut BytesMut) -> Result<Option<State>, Error> {
         let meta_len = usize::try_from(head.meta_len).unwrap_or(usize::MAX);
+        let is_large = meta_len >= SEPARATE_BODY_BYTES;
         let Some(bytes) = src.get(..meta_len) else {
+            if is_large && src.capacity() < meta_len {
+                // A buffer of exactly this size takes no byte of the next frame, so it can leave
+                // with the message. A connection that grew its read buffer would keep that memory.
+                let mut exact = BytesMut::with_capacity(meta_len);
+                exact.extend_from_slice(src);
+                *src = exact;
+            }
             src.reserve(meta_len.saturating_sub(src.len()));
             return Ok(None);
         };
@@ -167,10 +175,12 @@ impl FrameDecoder {
             return Err(Error::MetaChecksum);
         }
 
-        let (envelope, message) = if head.kind == meta::RESPONSE && meta_len >= SEPARATE_BODY_BYTES
-        {
-            // The read buffer contains little else.
+        let (envelope, message) = if is_large {
             let whole = src.split_to(meta_len).freeze();
+            if src.is_empty() {
+                // Even an empty rest would keep the large buffer alive.
+                *src = BytesMut::new();
+            }
             meta::take_meta(head.kind, FieldReader::from_bytes(&whole))?
         } else {
             let taken = meta::take_meta(head.kind, FieldReader::new(bytes))?;

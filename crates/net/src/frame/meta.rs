@@ -97,7 +97,7 @@ pub(crate) const fn kind(message: &Message) -> u8 {
         Message::CompareAndSwapResult { .. } => 15,
         Message::Report { .. } => 16,
         Message::Request { .. } => 17,
-        Message::Response { .. } => RESPONSE,
+        Message::Response { .. } => 18,
         Message::Join => 19,
         Message::Joined => 20,
         Message::Switchover { .. } => 21,
@@ -113,7 +113,6 @@ pub(crate) const HELLO: u8 = 1;
 pub(crate) const WELCOME: u8 = 2;
 pub(crate) const REFUSE: u8 = 3;
 pub(crate) const DATA: u8 = 8;
-pub(crate) const RESPONSE: u8 = 18;
 /// Highest known kind.
 pub(crate) const LAST_KIND: u8 = 26;
 
@@ -328,7 +327,7 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
             op: reader.u64()?,
             body: reader.bytes(BODY, usize::MAX)?,
         },
-        RESPONSE => Message::Response { op: reader.u64()?, body: reader.bytes(BODY, usize::MAX)? },
+        18 => Message::Response { op: reader.u64()?, body: reader.bytes(BODY, usize::MAX)? },
         19 => Message::Join,
         20 => Message::Joined,
         21 => Message::Switchover { to: reader.instance()?, timeout_millis: reader.u64()? },

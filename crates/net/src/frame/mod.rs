@@ -29,8 +29,9 @@ use crate::error::Error;
 use crate::message::{Envelope, Message};
 pub use crate::shard_config::MAX_ADDRESSES;
 
-/// Size from which the body of a response is not copied. A smaller one is copied: one buffer is
-/// sent faster than two, and a small slice should not keep the read buffer alive.
+/// Size from which the body of a received message, or of a response that is sent, is not copied. A
+/// smaller one is copied: one buffer is sent faster than two, and a small slice should not keep the
+/// read buffer alive.
 const SEPARATE_BODY_BYTES: usize = 16 * 1024;
 
 /// A received frame.
