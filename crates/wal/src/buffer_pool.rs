@@ -22,7 +22,7 @@ const FIRST_BUFFER_BYTES: usize = 1 << 20;
 const BUFFER_BYTES: usize = 4 << 20;
 /// The later buffers start at a multiple of this, so that they lie in whole huge pages.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// What is not needed for that alignment is never touched, and so takes no memory.
+/// A later buffer, and the space that is skipped to align it.
 const ALLOCATION_BYTES: usize = BUFFER_BYTES + HUGE_PAGE_BYTES;
 /// A larger block gets a dedicated buffer, which is freed together with the block.
 const MAX_SHARED_BLOCK_BYTES: usize = BUFFER_BYTES / 4;
@@ -86,9 +86,7 @@ impl BufferPool {
             {
                 self.allocations += 1;
             }
-            let mut buffer = align(BytesMut::with_capacity(ALLOCATION_BYTES), HUGE_PAGE_BYTES);
-            platform().use_huge_pages(&mut buffer);
-            buffer
+            allocate_in_huge_pages()
         })
     }
 
@@ -134,6 +132,22 @@ impl BufferPool {
         let is_reused = self.retired.is_empty() && buffer.try_reclaim(FIRST_BUFFER_BYTES + PAGE);
         is_reused.then(|| align_to_page(buffer))
     }
+}
+
+/// Returns a new buffer of [`BUFFER_BYTES`].
+fn allocate_in_huge_pages() -> BytesMut {
+    let mut allocation = BytesMut::with_capacity(ALLOCATION_BYTES);
+    let start = allocation.as_ptr().align_offset(HUGE_PAGE_BYTES).min(HUGE_PAGE_BYTES);
+
+    // An allocator hands out pages that were used before. Those that the alignment skips would stay
+    // resident for as long as the buffer lives.
+    for skipped in [0..start, start + BUFFER_BYTES..ALLOCATION_BYTES] {
+        platform().discard(allocation.spare_capacity_mut().get_mut(skipped).unwrap_or_default());
+    }
+
+    let mut buffer = align(allocation, HUGE_PAGE_BYTES);
+    platform().use_huge_pages(&mut buffer);
+    buffer
 }
 
 /// Returns a copy in whole pages, padded with zeros.

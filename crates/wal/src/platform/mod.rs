@@ -14,6 +14,7 @@ mod portable;
 
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -109,6 +110,9 @@ pub(crate) trait Platform {
 
     /// Asks for huge pages behind a buffer that starts at such a page.
     fn use_huge_pages(&self, buffer: &mut BytesMut);
+
+    /// Lets the system take back the pages that lie wholly in `memory`, until they are written.
+    fn discard(&self, memory: &mut [MaybeUninit<u8>]);
 
     /// Sleeps while `word` holds `seen`. It may return early.
     fn sleep_while(&self, word: &AtomicU32, seen: u32);

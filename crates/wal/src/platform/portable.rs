@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
+use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -75,6 +76,8 @@ impl Platform for Portable {
     }
 
     fn use_huge_pages(&self, _: &mut BytesMut) {}
+
+    fn discard(&self, _: &mut [MaybeUninit<u8>]) {}
 
     fn sleep_while(&self, word: &AtomicU32, seen: u32) {
         let sleepers = Sleepers::of(word);

@@ -6,6 +6,7 @@ mod uring;
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
+use std::mem::MaybeUninit;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
@@ -112,6 +113,10 @@ impl Platform for Linux {
 
     fn use_huge_pages(&self, buffer: &mut BytesMut) {
         huge_pages::advise(buffer);
+    }
+
+    fn discard(&self, memory: &mut [MaybeUninit<u8>]) {
+        huge_pages::discard(memory);
     }
 
     fn sleep_while(&self, word: &AtomicU32, seen: u32) {
