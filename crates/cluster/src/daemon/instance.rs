@@ -51,9 +51,14 @@ use crate::service::announcer::Announcer;
 use crate::service::application::{Application, OnListening, OpenApplication};
 use crate::service::client_access::PortSecurity;
 
-/// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
-/// an instance below 256 MiB of memory.
+// An instance stays below 256 MiB of memory. Its log takes up to 56 MiB: the two limits below, and
+// the window of a mirror that has stopped reading. The key-value store takes 44 MiB, and 32 clients
+// that never read take up to 3 MiB each. The rest is left to the allocator.
+
+/// Limit of client writes that are not durable yet.
 const MAX_PENDING_BYTES: u64 = 16 << 20;
+/// Memory for the latest blocks of the log. Older ones are read from the disk.
+const TAIL_BYTES: u64 = 16 << 20;
 /// How often an instance checks whether it is still connected to a coordinator.
 const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for locating the point where two logs diverge. The rebuild of the replica waits for
@@ -289,6 +294,7 @@ fn open(
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.net.plaintext = config.agent.plaintext;
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
+    options.core.log.tail_bytes = TAIL_BYTES;
     options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
     options.store_hooks = store_hooks;
     options.recovery_progress = Some(recovery_progress);
