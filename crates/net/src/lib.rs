@@ -78,7 +78,7 @@ pub mod internals {
     pub use crate::codec::{FieldReader, FieldWriter, truncated};
     pub use crate::frame::{
         FRAME_HEAD_BYTES, FRAME_MAGIC, FRAME_VERSION, FrameDecoder, MAX_ADDRESSES, MAX_BODY_BYTES,
-        MAX_EPOCHS, MAX_GREETING_BYTES, body_bytes, encode_response, split_blocks,
+        MAX_EPOCHS, MAX_GREETING_BYTES, body_bytes, encode_request, encode_response, split_blocks,
     };
     pub use crate::handshake::{
         Divergence, LocalIdentity, Negotiated, RebuildReason, Verdict, check_hello, check_welcome,

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use outrigger_net::internals::rpc::Service;
 use outrigger_net::internals::{
-    FRAME_HEAD_BYTES, FrameDecoder, MAX_BODY_BYTES, MAX_EPOCHS, MAX_GREETING_BYTES,
+    FRAME_HEAD_BYTES, FrameDecoder, MAX_BODY_BYTES, MAX_EPOCHS, MAX_GREETING_BYTES, encode_request,
     encode_response, split_blocks,
 };
 use outrigger_net::{Error, Frame, FrameLimits, Message, RefusalReason, encode_frame};
@@ -62,6 +62,26 @@ fn large_responses_are_encoded_and_decoded_without_copying() {
         let Message::Response { body, .. } = frame.message else { panic!("another message") };
         let is_slice = (from..from + read).contains(&(body.as_ptr() as usize));
         assert_eq!(is_slice, len >= 16 * 1024, "{len}");
+    }
+}
+
+#[test]
+fn a_large_request_is_sent_and_received_without_a_copy() {
+    for len in [0, 100, 16_000, 16 * 1024, 300_000] {
+        let body: Bytes = (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect();
+        let (head, after) = encode_request(&envelope(), 7, Service::Rows, body.clone()).unwrap();
+        let is_apart = after.as_ref().is_some_and(|after| after.as_ptr() == body.as_ptr());
+        assert_eq!(is_apart, len >= 16 * 1024, "{len}");
+
+        let message = Message::Request { op: 7, service: Service::Rows, body };
+        let mut wire = BytesMut::from(&[head, after.unwrap_or_default()].concat()[..]);
+        assert_eq!(wire, encode_frame(&envelope(), &message).unwrap(), "{len}");
+
+        let read_buffer = wire.as_ptr_range();
+        let frame = open().decode(&mut wire).unwrap().unwrap();
+        assert_eq!(frame.message, message, "{len}");
+        let Message::Request { body, .. } = frame.message else { panic!("another message") };
+        assert_eq!(read_buffer.contains(&body.as_ptr()), len >= 16 * 1024, "{len}");
     }
 }
 

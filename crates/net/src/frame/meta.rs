@@ -227,8 +227,7 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
             out.u64(*last_read)
         }
         Message::Request { op, service, body } => {
-            out.u8(service.number());
-            put_before_body(out, *op, body.len());
+            put_before_request_body(out, *op, *service, body.len());
             out.slice(body);
         }
         Message::Response { op, body } => {
@@ -242,6 +241,17 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
 pub(crate) fn put_before_body(out: &mut FieldWriter, op: u64, len: usize) {
     out.u64(op);
     out.length(BODY, usize::MAX, len);
+}
+
+/// Writes the fields of a request that precede its body.
+pub(crate) fn put_before_request_body(
+    out: &mut FieldWriter,
+    op: u64,
+    service: Service,
+    len: usize,
+) {
+    out.u8(service.number());
+    put_before_body(out, op, len);
 }
 
 /// Decodes a meta part whose checksum was verified.

@@ -27,11 +27,11 @@ pub use meta::MAX_EPOCHS;
 use crate::codec::FieldWriter;
 use crate::error::Error;
 use crate::message::{Envelope, Message};
+use crate::service::Service;
 pub use crate::shard_config::MAX_ADDRESSES;
 
-/// Size from which the body of a received message, or of a response that is sent, is not copied. A
-/// smaller one is copied: one buffer is sent faster than two, and a small slice should not keep the
-/// read buffer alive.
+/// Size from which the body of a request or response is not copied. A smaller one is copied: one
+/// buffer is sent faster than two, and a small slice should not keep the read buffer alive.
 const SEPARATE_BODY_BYTES: usize = 16 * 1024;
 
 /// A received frame.
@@ -57,6 +57,28 @@ pub fn encode_frame(envelope: &Envelope, message: &Message) -> Result<Bytes, Err
     let mut out = start_frame(envelope);
     meta::put_message(&mut out, message);
     finish_frame(out, &[], message).map(BytesMut::freeze)
+}
+
+/// Like [`encode_frame`], for a request, whose body is not copied if it is large. Returns the head,
+/// and the body if that must follow it.
+///
+/// # Errors
+/// As for [`encode_frame`].
+pub fn encode_request(
+    envelope: &Envelope,
+    op: u64,
+    service: Service,
+    body: Bytes,
+) -> Result<(Bytes, Option<Bytes>), Error> {
+    if body.len() < SEPARATE_BODY_BYTES {
+        return Ok((encode_frame(envelope, &Message::Request { op, service, body })?, None));
+    }
+
+    let mut out = start_frame(envelope);
+    meta::put_before_request_body(&mut out, op, service, body.len());
+    let request = Message::Request { op, service, body: Bytes::new() };
+    let head = finish_frame(out, std::slice::from_ref(&body), &request)?;
+    Ok((head.freeze(), Some(body)))
 }
 
 /// Like [`encode_frame`], for a response whose body is in parts, which are not copied if it is large.

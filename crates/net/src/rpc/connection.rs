@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::{Call, Encoding, RpcError, Service};
-use crate::frame::{FrameLimits, encode_frame};
+use crate::frame::{FrameLimits, encode_frame, encode_request};
 use crate::message::{Capabilities, Envelope, History, Message, Role, SessionId};
 use crate::path_monitor::PathOptions;
 use crate::peer_identity::PeerIdentity;
@@ -76,7 +76,7 @@ pub struct RpcConnection {
 struct Shared {
     envelope: Envelope,
     pending: Mutex<PendingRequests>,
-    outgoing: mpsc::UnboundedSender<Bytes>,
+    outgoing: mpsc::UnboundedSender<OutgoingFrame>,
     /// Notified when a request is sent while no other is pending.
     request_sent: Notify,
     last_received: LastReceived,
@@ -212,7 +212,7 @@ impl RpcConnection {
 
         pending.last_op += 1;
         let op = pending.last_op;
-        let head = encode_frame(&self.shared.envelope, &Message::Request { op, service, body })?;
+        let (head, body) = encode_request(&self.shared.envelope, op, service, body)?;
         let (sender, receiver) = oneshot::channel();
 
         if pending.responses.is_empty() {
@@ -222,7 +222,7 @@ impl RpcConnection {
         pending.responses.insert(op, sender);
 
         // Sent under the lock, so that requests go out in the order of their numbers.
-        drop(self.shared.outgoing.send(head));
+        drop(self.shared.outgoing.send(OutgoingFrame { head, body }));
         drop(pending);
         Ok(PendingResponse { shared: Arc::clone(&self.shared), receiver })
     }
@@ -395,7 +395,9 @@ fn check_identity(
 async fn monitor_path(shared: Arc<Shared>, alternatives: RpcTarget, tls: Option<Tls>) {
     let options = PathOptions::default();
     let is_waiting = || !shared.pending.lock().responses.is_empty();
-    let send_keepalive = || drop(shared.outgoing.send(shared.keepalive.clone()));
+    let send_keepalive = || {
+        drop(shared.outgoing.send(OutgoingFrame { head: shared.keepalive.clone(), body: None }));
+    };
     loop {
         shared.request_sent.notified().await;
         let path_fails = wait_for_path_failover(
@@ -474,25 +476,39 @@ async fn read_responses(shared: Arc<Shared>, mut reader: Reader<ReadHalf<Box<dyn
 async fn write_requests(
     shared: Arc<Shared>,
     mut writer: Writer<WriteHalf<Box<dyn Stream>>>,
-    mut queue: mpsc::UnboundedReceiver<Bytes>,
+    mut queue: mpsc::UnboundedReceiver<OutgoingFrame>,
     keepalive: Bytes,
 ) {
-    let mut heads = VecDeque::new();
+    let mut pieces = VecDeque::new();
     loop {
         match timeout(KEEPALIVE_INTERVAL, queue.recv()).await {
-            Ok(Some(head)) => heads.push_back(head),
+            Ok(Some(frame)) => pieces.extend(frame.into_pieces()),
             Ok(None) => return,
-            Err(_) => heads.push_back(keepalive.clone()),
+            Err(_) => pieces.push_back(keepalive.clone()),
         }
 
         // A system call for each request would cost both sides more than the request itself.
         // Where several have come together, the tasks that are ready may bring more.
-        while heads.len() < MAX_BATCH_REQUESTS && !queue.is_empty() {
-            heads.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+        while pieces.len() < MAX_BATCH_REQUESTS && !queue.is_empty() {
+            let queued = std::iter::from_fn(|| queue.try_recv().ok());
+            pieces.extend(queued.flat_map(OutgoingFrame::into_pieces));
             tokio::task::yield_now().await;
         }
-        if let Err(error) = writer.send_pieces(&mut heads).await {
+        if let Err(error) = writer.send_pieces(&mut pieces).await {
             return shared.close(error.into());
         }
+    }
+}
+
+/// One item of the queue, so that no keepalive comes between a head and its body.
+#[derive(Debug)]
+struct OutgoingFrame {
+    head: Bytes,
+    body: Option<Bytes>,
+}
+
+impl OutgoingFrame {
+    fn into_pieces(self) -> impl Iterator<Item = Bytes> {
+        std::iter::once(self.head).chain(self.body)
     }
 }
