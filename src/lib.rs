@@ -2,17 +2,17 @@
 //!
 //! ## Where to go next
 //!
-//! **Start with [the guide](guide).** It presents the four levels at which you can use Outrigger:
-//! [a log](guide#a-log), [a mirrored log](guide#a-mirrored-log), [a group](guide#a-group) and
-//! [a cluster](guide#a-cluster).
+//! **Start with [the guide](guide)**, and then [take your server to production](guide::production).
 //!
 //! | to | read | main types |
 //! |---|---|---|
+//! | keep the state in SQLite | [`guide::sqlite`] | `sqlite::SqliteStateMachine` |
 //! | write, retry, read and watch | [`guide::serving`] | [`Node`], [`WriteError`], [`ReadLevel`] |
-//! | test, store and upgrade a state | [`guide::state`] | [`StateMachine`], [`External`], [`OnDisk`] |
+//! | choose, test and store a state | [`guide::state`] | [`StateMachine`], [`External`], [`OnDisk`] |
+//! | change commands or a schema | [`guide::upgrades`] | [`WriteOptions`], [`Migration`] |
+//! | look up a setting, a condition or a metric | [`guide::reference`] | [`NodeConfig`], [`NodeStatus`] |
 //! | replicate a database's redo | [`guide::engine`] | [`Engine`], [`store::StateStore`] |
-//! | bring your own failover | [a mirrored log](guide#a-mirrored-log) | [`replica::MirroredLog`] |
-//! | deploy and operate a group | [`guide::groups`] | [`NodeConfig`], [`NodeStatus`] |
+//! | use only a log, or bring your own failover | [`guide::logs`] | [`wal::Wal`], [`replica::MirroredLog`] |
 //!
 //! ## Optional features
 //!
@@ -21,11 +21,12 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `tls` | [mutual TLS](guide::groups#tls) between nodes, and for your own clients |
+//! | `tls` | [mutual TLS](guide::tls) between nodes, and for your own clients |
 //! | `archive` | [backups](guide::groups#backups) to a directory, and point-in-time restore |
 //! | `cloud` | `archive`, with S3, Google Cloud Storage and Azure |
-//! | `clap` | `NodeConfig::from_args` and `NodeArgs`, a ready-made command line for a node |
-//! | `conformance` | test suites for [an engine's store](guide::engine#test-it) and for [a state that you own](guide::state#test-your-value) |
+//! | `clap` | `NodeConfig::from_args`, `NodeArgs` and `GroupCommand`: command lines for a node and its group |
+//! | `sqlite` | [a SQLite database](guide::sqlite) as the state |
+//! | `conformance` | test suites for [an engine's store](guide::engine#test-it), [a state that you own](guide::state#test-your-value) and [a state on disk](guide::state#test-your-database) |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -33,16 +34,17 @@
 pub mod guide;
 
 pub use outrigger_net::{TcpOptions, check_same_user};
-#[cfg(feature = "clap")]
-pub use outrigger_node::NodeArgs;
 pub use outrigger_node::large_map;
 pub use outrigger_node::{
-    ApplyContext, Blocking, ChangeFeed, CommandEncoding, Engine, Error, ErrorKind, External,
-    ExternalStateMachine, Failure, JoinRefusal, MemberKind, MemberStatus, NewGeneration, NoCommand,
-    Node, NodeConfig, NodeRole, NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard,
-    Readiness, ReplicaSettings, ReplicatedState, Staleness, StateHandle, StateMachine,
-    StateMismatch, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
+    ApplyContext, ArchiveFault, Blocking, ChangeFeed, CommandEncoding, Condition, CopyProgress,
+    CopyStep, Engine, Error, ErrorKind, External, ExternalStateMachine, Failure, JoinRefusal,
+    MemberKind, MemberStatus, Migration, NewGeneration, NoCommand, Node, NodeConfig, NodeRole,
+    NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PendingMigration, PrimaryGuard, Program,
+    Readiness, ReplicaSettings, ReplicatedState, ReportedCondition, Staleness, StateHandle,
+    StateMachine, StateMismatch, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
 };
+#[cfg(feature = "clap")]
+pub use outrigger_node::{GroupCommand, NodeArgs};
 pub use outrigger_replica::{
     AtLimit, CommitOutcome, ControlError, InvalidToken, PendingCommit, ReadLevel, ReadToken,
     ReplicaError, SyncLevel, VolumeError,
@@ -53,7 +55,7 @@ pub use outrigger_wal::{ClusterId, Compress};
 pub mod store {
     pub use outrigger_node::{InMemorySnapshot, NodeEntries};
     #[cfg(feature = "conformance")]
-    pub use outrigger_node::{check_engine, check_external};
+    pub use outrigger_node::{check_engine, check_external, check_on_disk};
     pub use outrigger_replica::{
         FileChunk, FilePosition, FileSource, FingerprintJob, Fingerprinter, Panic, RunError,
         Snapshot, StateStore, StoreCall, StoreError, StoreFault, StoreFile,
@@ -72,7 +74,7 @@ pub mod wal {
     };
 }
 
-/// [A mirrored log](guide#a-mirrored-log), for a server that brings its own failover.
+/// [A mirrored log](guide::logs#a-mirrored-log), for a server that brings its own failover.
 ///
 /// | in | use | to |
 /// |---|---|---|
@@ -92,7 +94,7 @@ pub mod replica {
     pub use outrigger_wal::DurableMark;
 }
 
-/// [Mutual TLS](guide::groups#tls), from a shared secret or from certificates. A node needs the
+/// [Mutual TLS](guide::tls), from a shared secret or from certificates. A node needs the
 /// feature `tls` to use it.
 pub mod tls {
     #[cfg(feature = "tls")]
@@ -104,7 +106,16 @@ pub mod tls {
 #[cfg(feature = "archive")]
 pub mod archive {
     pub use outrigger_archive::{ArchiveError, ArchiveStatus, Failure, Location, Target, Time};
-    pub use outrigger_node::Restore;
+    pub use outrigger_node::{Backup, Restore, open_backup as open};
+}
+
+/// [A SQLite database](guide::sqlite) as the state of a node. Needs the feature `sqlite`.
+#[cfg(feature = "sqlite")]
+pub mod sqlite {
+    pub use outrigger_sqlite::{
+        Database, Migration, Refusal, RefusalKind, Sqlite, SqliteStateMachine, Transaction,
+        rusqlite,
+    };
 }
 
 #[cfg(doctest)]

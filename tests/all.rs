@@ -17,3 +17,4 @@ mod repository;
 mod rolling_upgrade;
 mod sqlite;
 mod support;
+mod users;

@@ -1,5 +1,5 @@
 //! What a recorder gets from the nodes of two groups in one process, compared with
-//! docs/embedding/groups.md.
+//! docs/embedding/reference.md.
 //!
 //! This test has an executable of its own, because the recorder gets the metrics of every replica
 //! in the process.
@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
+use outrigger::sqlite::{Migration, Sqlite, SqliteStateMachine, rusqlite};
 use outrigger::{Node, NodeConfig, StateMachine, WriteOptions};
 use outrigger_node::Subject;
 use outrigger_node::internals::CertificateAuthority;
@@ -25,6 +26,17 @@ impl StateMachine for Nothing {
     type Reply = ();
 
     fn apply(&mut self, (): ()) {}
+}
+
+impl SqliteStateMachine for Nothing {
+    type Command = ();
+    type Reply = ();
+
+    const MIGRATIONS: &'static [Migration] = &[Migration::sql("CREATE TABLE nothing_else (x)")];
+
+    fn apply(_: &rusqlite::Connection, (): ()) -> rusqlite::Result<()> {
+        Ok(())
+    }
 }
 
 /// Returns the name, the type and the labels of each series, as the guide's table has them.
@@ -49,7 +61,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     let recorder =
         PrometheusBuilder::new().set_buckets(&[1.0]).unwrap().install_recorder().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let network = LoopbackNetwork::reserve(4, &[PORT]).unwrap();
+    let network = LoopbackNetwork::reserve(5, &[PORT]).unwrap();
     let address = |host| format!("{}:{PORT}", network.address(host));
     let addresses = [0, 1, 2].map(address);
     let config = |index: usize, peers: &[String]| {
@@ -80,6 +92,14 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     }
     assert_eq!(value("commit_seconds_count", &single), Some(5.0));
 
+    let own = address(4);
+    let config = NodeConfig::new(dir.path().join("sqlite"), &own, [&own]).with_init(true);
+    let _database = Node::<Sqlite<Nothing>>::open_blocking(config).unwrap();
+    for name in ["ready", "schema_version"] {
+        let line = format!("outrigger_{name}{{node=\"{own}\"}} 1\n");
+        eventually(&line, || recorder.render().contains(&line));
+    }
+
     let address = address(3);
     let config = NodeConfig::new(dir.path().join("engine"), &address, [&address]).with_init(true);
     let engine = outrigger::Engine::new(PairStore::open);
@@ -92,7 +112,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     assert!(recorder.render().contains(&counted_once));
 
     let (_, section) =
-        include_str!("../docs/embedding/groups.md").split_once("\n## Metrics\n").unwrap();
+        include_str!("../docs/embedding/reference.md").split_once("\n## Metrics\n").unwrap();
     let table = section.lines().filter(|line| line.starts_with("| `"));
     let listed: BTreeSet<_> = table.map(|row| row.rsplitn(3, '|').last().unwrap().into()).collect();
     for row in &listed {

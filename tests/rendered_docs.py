@@ -17,12 +17,14 @@ from urllib.parse import unquote, urlsplit
 
 ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/embedding"
-LIBRARY = ["wal", "net", "replica", "archive", "node"]
+LIBRARY = ["wal", "net", "replica", "archive", "node", "sqlite"]
 CRATES = [*LIBRARY, "cluster", "kv", "sim"]
 
 # Without the pages of dependencies, their types have no links either. These share a name with ours.
 FOREIGN_TYPES = {"Receiver"}
-# For the same reason, the documentation that `NodeArgs` inherits from clap's traits has no links.
+RUSQLITE_TYPES = {"Connection"}
+# For the same reason, the documentation that these pages inherit from clap's traits has no links.
+CLAP_PAGES = {"struct.NodeArgs.html", "struct.GroupCommand.html"}
 FOREIGN_LINKS = {"ArgGroup", "ArgMatches", "Command", "FromArgMatches"}
 
 SIGNATURES = [
@@ -109,13 +111,15 @@ def rendered_faults(page, unexported, elsewhere):
     # The links to source code have line ranges, which are not anchors.
     yield from dead_links(page, re.findall(r'<a (?!class="src)[^>]*?href="([^"]*)"', html))
 
+    if page.parent.name.endswith("sqlite"):
+        unexported = unexported - RUSQLITE_TYPES
     for signature in signatures(html):
         unlinked = without_tags(re.sub(r"<a .*?</a>", " ", signature))
         for name in unexported.intersection(re.findall(r"\w+\b(?!: )", unlinked)):
             yield f"{name} is in a signature, but is not exported"
 
     for name in re.findall(r"\[<code>([^<]*)</code>\]", html):
-        ignored = FOREIGN_LINKS if page.name == "struct.NodeArgs.html" else set()
+        ignored = FOREIGN_LINKS if page.name in CLAP_PAGES else set()
         if name.partition("::")[0] not in ignored | elsewhere:
             yield f"the link to {name} is not resolved"
 

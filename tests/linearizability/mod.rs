@@ -1,7 +1,7 @@
 //! Clients of three real processes record what they see under kills, pauses, partitions and changes
 //! of the members, and `todc-utils` checks that it is linearizable, by the algorithm of Wing, Gong
 //! and Lowe that Porcupine uses too. `OUTRIGGER_FAULTS` sets the number of faults. There is
-//! one test for a state in memory, and one for a state that the server owns.
+//! one test for a state in memory, one for a state that the server owns, and one for SQLite.
 //!
 //! Each fault has a register of its own, because the checker's memory grows with the square of a
 //! history's length.
@@ -79,6 +79,12 @@ fn a_state_that_the_server_owns_is_linearizable_also_through_its_own_handle() {
     check_histories(Kind::External, &[&REBUILDS[..], &FAULTS].concat());
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_sqlite_database_is_linearizable() {
+    check_histories(Kind::Sqlite, &FAULTS);
+}
+
 fn check_histories(kind: Kind, schedule: &[(Fault, bool)]) {
     if let Ok(config) = env::var(NODE_CONFIG) {
         return server::serve(kind, serde_json::from_str(&config).unwrap()).unwrap();
@@ -107,7 +113,9 @@ fn check_histories(kind: Kind, schedule: &[(Fault, bool)]) {
             let primary = group.settled_primary();
             let victim = if hits_primary { primary } else { (primary + 1) % NODES };
             match kind {
-                Kind::InMemory => inject(fault, victim, &mut group, &network, &history),
+                Kind::InMemory | Kind::Sqlite => {
+                    inject(fault, victim, &mut group, &network, &history)
+                }
                 Kind::External => {
                     inject_with_restore(fault, victim, &mut group, &network, &history)
                 }
@@ -145,6 +153,7 @@ fn node_command(kind: Kind, group: &Group, node: usize, listen: &str) -> Command
 
     let test = match kind {
         Kind::InMemory => "histories_under_faults_are_linearizable",
+        Kind::Sqlite => "a_sqlite_database_is_linearizable",
         Kind::External => "a_state_that_the_server_owns_is_linearizable",
     };
     let mut command = Command::new(env::current_exe().unwrap());
@@ -160,7 +169,7 @@ fn start_clients<'a>(
     history: &'a History,
 ) -> Vec<Sender<()>> {
     let reads: &[Request] = match kind {
-        Kind::InMemory => &[Request::Read],
+        Kind::InMemory | Kind::Sqlite => &[Request::Read],
         Kind::External => &[
             Request::Read,
             Request::HandleRead(Guard::Closure),

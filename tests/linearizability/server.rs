@@ -1,15 +1,18 @@
 //! The server under test: numbered registers on a node, with one request for each connection.
 
 use std::collections::BTreeMap;
+use std::convert::identity;
 use std::io::{self, BufReader, Write};
 use std::net::Shutdown;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::time::Duration;
 
+use outrigger::sqlite::{Database, Migration, Sqlite, SqliteStateMachine};
 use outrigger::{
     External, Node, NodeConfig, ReadLevel, ReplicatedState, StateMachine, WriteError, WriteOptions,
 };
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::table::{Guard, Table};
@@ -19,6 +22,7 @@ use super::table::{Guard, Table};
 pub(crate) enum Kind {
     InMemory,
     External,
+    Sqlite,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -31,6 +35,31 @@ impl StateMachine for Registers {
     fn apply(&mut self, (register, value): (usize, u64)) -> u64 {
         self.0.insert(register, value).unwrap_or(0)
     }
+}
+
+struct Rows;
+
+impl SqliteStateMachine for Rows {
+    type Command = (usize, u64);
+    type Reply = u64;
+
+    const MIGRATIONS: &'static [Migration] = &[
+        Migration::sql(
+            "CREATE TABLE registers (number INTEGER PRIMARY KEY, value INTEGER NOT NULL)",
+        ),
+        Migration::index("CREATE INDEX by_value ON registers (value)"),
+    ];
+
+    fn apply(db: &Connection, (register, value): (usize, u64)) -> rusqlite::Result<u64> {
+        let old = select(db, register)?;
+        db.execute("REPLACE INTO registers VALUES (?, ?)", (register as i64, value.cast_signed()))?;
+        Ok(old)
+    }
+}
+
+fn select(db: &Connection, register: usize) -> rusqlite::Result<u64> {
+    let query = "SELECT coalesce(max(value), 0) FROM registers WHERE number = ?";
+    db.query_row(query, [register as i64], |row| row.get(0)).map(i64::cast_unsigned)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -76,7 +105,12 @@ pub(crate) fn serve(kind: Kind, config: NodeConfig) -> io::Result<()> {
         Kind::InMemory => {
             let node = Node::<Registers>::open_blocking(config).unwrap();
             let get = |registers: &Registers, register| *registers.0.get(&register).unwrap_or(&0);
-            listen(&address, &|message| execute(&node, get, message))
+            listen(&address, &|message| execute(&node, get, identity, message))
+        }
+        Kind::Sqlite => {
+            let node = Node::<Sqlite<Rows>>::open_blocking(config).unwrap();
+            let get = |db: &Database<Rows>, register| db.read(|db| select(db, register)).unwrap();
+            listen(&address, &|message| execute(&node, get, Result::unwrap, message))
         }
         Kind::External => {
             let table = Table::default();
@@ -109,14 +143,15 @@ fn execute_on_table(node: &Node<External<Table>>, table: &Table, message: Messag
         }
         Message::TakeSnapshot => node.blocking().take_snapshot().map(|()| 0),
         Message::CountRestores => Ok(table.restores()),
-        Message::Client { .. } => return execute(node, Table::get, message),
+        Message::Client { .. } => return execute(node, Table::get, identity, message),
     };
     found.map_or(Outcome::NoEffect, Outcome::Found)
 }
 
-fn execute<S: ReplicatedState<Command = (usize, u64), Reply = u64>>(
+fn execute<S: ReplicatedState<Command = (usize, u64)>>(
     node: &Node<S>,
     get: fn(&S::View, usize) -> u64,
+    replaced: fn(S::Reply) -> u64,
     message: Message,
 ) -> Outcome {
     let Message::Client { register, request } = message else { panic!("there is no table") };
@@ -137,7 +172,7 @@ fn execute<S: ReplicatedState<Command = (usize, u64), Reply = u64>>(
     };
 
     match written {
-        Ok(replaced) => Outcome::Found(replaced),
+        Ok(reply) => Outcome::Found(replaced(reply)),
         Err(WriteError::NotWritten { .. } | WriteError::Closed { .. }) => Outcome::NoEffect,
         Err(_) => Outcome::InDoubt,
     }

@@ -22,6 +22,7 @@ use crate::maintenance::Maintenance;
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::replica_source::ReplicaSource;
+use crate::skipped::SkippedCommands;
 use crate::source::Source;
 use crate::target::Time;
 use crate::uploader::Uploader;
@@ -48,7 +49,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ArchiveStatus {
-    /// Committed log that is not known to be archived, in bytes of log space.
+    /// Committed log that is not known to be archived, in bytes of log space. While nothing can be
+    /// restored, that is the whole log.
     pub lag_bytes: u64,
     /// The newest restorable moment; `None` before the first snapshot.
     pub restorable_until: Option<Time>,
@@ -83,6 +85,8 @@ struct State {
     /// the store is full.
     rounds: u64,
     is_urgent: bool,
+    /// The skipped commands that the archive may lack.
+    unrecorded_skips: Option<SkippedCommands>,
     closed: Option<ClosedReplica>,
     is_complete: bool,
     is_stopping: bool,
@@ -198,6 +202,14 @@ impl Archiver {
         self.shared.notify(|state| state.is_urgent = true);
     }
 
+    /// Records in the archive that these commands are skipped, before any further log is uploaded.
+    pub fn record_skips(&self, commands: SkippedCommands) {
+        self.shared.notify(|state| {
+            state.unrecorded_skips = Some(commands);
+            state.is_urgent = true;
+        });
+    }
+
     /// Calls `close` to close the replica, whose log is in `log_dir`, and then uploads what it has
     /// committed. In that order no commit can follow the last upload, and no failover waits for the
     /// archive.
@@ -302,10 +314,14 @@ impl Shared {
         let state = self.state.lock();
         let manifest = state.manifest.as_deref();
         let failures = state.log_failure.iter().chain(&state.maintenance_failure);
-        let archived = manifest.map_or(view.start, |manifest| Lsn(manifest.current.tip.lsn));
+        let restorable_until = manifest.and_then(Manifest::restorable_until);
+
+        // Without a snapshot, the archived log restores nothing.
+        let useful = manifest.filter(|_| restorable_until.is_some());
+        let archived = useful.map_or(view.start, |manifest| Lsn(manifest.current.tip.lsn));
         ArchiveStatus {
             lag_bytes: view.commit.since(archived),
-            restorable_until: manifest.and_then(Manifest::restorable_until),
+            restorable_until,
             failure: Failure::most_relevant(failures).cloned(),
             is_complete: state.is_complete,
         }
@@ -391,6 +407,12 @@ impl Shared {
             let identity = self.source.identity();
             self.archive.claim(identity.cluster, identity.shard.0)?;
             *must_claim = false;
+        }
+
+        let skips = self.state.lock().unrecorded_skips.clone();
+        if let Some(skips) = skips {
+            self.archive.add_skipped_commands(&skips)?;
+            self.state.lock().unrecorded_skips.take_if(|unrecorded| *unrecorded == skips);
         }
 
         let has_more = uploader.round(&self.source, request.is_urgent)?;

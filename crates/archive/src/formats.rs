@@ -17,6 +17,7 @@ use crate::health::HealthRecord;
 use crate::log_reader::{covers_exactly, for_each_block, records};
 use crate::manifest::Manifest;
 use crate::restore::new_replica::{decode_end, encode_end};
+use crate::skipped::SkippedCommands;
 use crate::snapshot::{self, Chunk};
 use crate::timeline::{Extent, Tip};
 
@@ -52,6 +53,9 @@ pub fn objects() -> Vec<Format> {
         }),
         Format::exact("health", samples, plain, |plain| {
             Ok(decode_manifest::<HealthRecord>(NAME, &compress(plain)?)?)
+        }),
+        Format::exact("skipped_commands", samples, plain, |plain| {
+            Ok(decode_manifest::<SkippedCommands>(NAME, &compress(plain)?)?)
         }),
         Format::exact("log_index", samples, plain, read_log_index),
         Format::exact("chunk_index", chunk_indexes, plain, read_chunk_index),

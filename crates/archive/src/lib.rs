@@ -49,6 +49,7 @@ mod replica_source;
 mod restore;
 mod restore_point;
 mod retention;
+mod skipped;
 mod snapshot;
 #[expect(missing_docs, reason = "internal")]
 mod source;
@@ -86,6 +87,7 @@ pub mod internals {
     pub use crate::objects::{Condition, Listed, Objects, Version};
     pub use crate::options::ArchiveOptions;
     pub use crate::replica_source::confirmed_position;
+    pub use crate::skipped::SkippedCommands;
     pub use crate::source::{Source, View};
     pub use crate::timeline::Position;
     pub use crate::uploader::Uploader;

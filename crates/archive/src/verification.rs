@@ -297,9 +297,11 @@ impl Verification {
     /// have the fingerprint of the next snapshot, if the store has fingerprints. Returns the number
     /// of restores, not counting those whose objects expired meanwhile.
     ///
+    /// Without `open`, the files are assembled and the records are decoded, but nothing is applied.
+    ///
     /// # Errors
     /// A restore fails. States that differ are a finding.
-    pub fn replay_all(&mut self, scratch: &Path, open: OpenStore<'_>) -> Result<u64> {
+    pub fn replay_all(&mut self, scratch: &Path, open: Option<OpenStore<'_>>) -> Result<u64> {
         let mut replay = Replay {
             archive: &self.sound.archive,
             dir: &scratch.join("restore"),
@@ -321,7 +323,7 @@ impl Verification {
 struct Replay<'a> {
     archive: &'a Archive,
     dir: &'a Path,
-    open: OpenStore<'a>,
+    open: Option<OpenStore<'a>>,
     findings: &'a mut Vec<ArchiveError>,
 }
 
@@ -364,7 +366,10 @@ impl Replay<'_> {
         end: &ShardPlan,
         previous: Option<u64>,
     ) -> Result<Option<u64>> {
-        let store = restore::into_directory(self.archive, start, self.dir, self.open, &mut |_| {})?;
+        let Some(open) = self.open else {
+            return restore::rehearse(self.archive, end, self.dir).map(|()| None);
+        };
+        let store = restore::into_directory(self.archive, start, self.dir, open, &mut |_| {})?;
 
         if fingerprint(&*store)?.zip(previous).is_some_and(|(found, replayed)| found != replayed) {
             self.findings.push(ArchiveError::corrupt(&state_name(&start.snapshot), WRONG_STATE));

@@ -12,10 +12,13 @@ use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
 use crate::group::rpc::write_batch::{Answers, ForwardedWrites};
 use crate::host::ownership::{read_marker, write_owner_marker};
+use crate::node_core::SkipRecord;
 use crate::parts::{ABORT_BATCH, Assembly, PART_BYTES, split};
 use crate::release::{Release, ReleaseRequest, check_release};
 pub use crate::state_machine::formats::snapshots;
-use crate::state_machine::formats::{cbor_command_record, command_record, record};
+use crate::state_machine::formats::{
+    cbor_command_record, command_record, migration_record, record,
+};
 
 /// Returns the formats that come from a peer.
 #[inline]
@@ -35,6 +38,8 @@ pub fn stored() -> Vec<Format> {
     vec![
         command_record(),
         cbor_command_record(),
+        migration_record(),
+        Format::derived::<SkipRecord>("skip_record"),
         Format::by_contents("record_parts", write_parts, read_parts).version(Version::BeforeEnd(2)),
         Format::by_contents("release", || Ok("0.1.0\n".into()), read_release),
         Format::by_contents("owner", write_owner, read_owner).version(Version::Elsewhere),

@@ -10,8 +10,8 @@
 //! |---|---|
 //! | `tls` | loading, creating and renewing certificates |
 //! | `archive` | continuous archiving, and restoring a group from an archive |
-//! | `clap` | `NodeConfig::from_args` and `NodeArgs`, a command line for a node |
-//! | `conformance` | `check_engine` and `check_external`, test suites for an embedder's state |
+//! | `clap` | `NodeConfig::from_args` and `NodeArgs`, a command line for a node, and `GroupCommand` |
+//! | `conformance` | `check_engine`, `check_external` and `check_on_disk`, test suites for an embedder's state |
 //! | `admin` | only what the `outrigger` command needs to administer a group |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -39,33 +39,39 @@ mod voter_host;
 
 pub use engine::{Engine, NoCommand, StoreRef};
 pub use error::{Error, ErrorKind};
-#[cfg(feature = "clap")]
-pub use group::NodeArgs;
-#[cfg(feature = "archive")]
-pub use group::Restore;
 #[cfg(feature = "conformance")]
-pub use group::conformance::{check_engine, check_external};
-pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, WriteError};
+pub use group::conformance::{check_engine, check_external, check_on_disk};
+#[cfg(feature = "archive")]
+pub use group::{Backup, Restore, open_backup};
+pub use group::{
+    ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, ReportedCondition, WriteError,
+};
+#[cfg(feature = "clap")]
+pub use group::{GroupCommand, NodeArgs};
 pub use handle::{Blocking, PrimaryGuard, StateHandle, WriteOptions, Written};
 pub use host::{CommitLoss, MirroredLog, MirroredLogOptions, Unhealthy};
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::Subject;
 pub use identity::{CertificateFiles, Certificates, ProcessKind, Secret, TlsConfig};
 pub use node_core::{
-    Failure, JoinRefusal, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness,
-    StateMismatch, Waiting, WaitingFor,
+    ArchiveFault, Condition, Failure, JoinRefusal, NewGeneration, NodeRole, NodeStatus,
+    NotCompared, PendingMigration, Program, Readiness, Staleness, StateMismatch, Waiting,
+    WaitingFor,
 };
 pub use outrigger_net::Names;
 pub use settings::ReplicaSettings;
 pub use state_machine::{
-    ApplyContext, CommandEncoding, External, ExternalStateMachine, InMemorySnapshot, NodeEntries,
-    OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine, large_map,
+    ApplyContext, CommandEncoding, CopyProgress, CopyStep, External, ExternalStateMachine,
+    InMemorySnapshot, Migration, NodeEntries, OnDisk, OnDiskStateMachine, ReplicatedState,
+    StateMachine, large_map,
 };
 
 /// What Outrigger's other crates and its tests need. Any release may change it.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::engine::EngineStore;
+    #[cfg(feature = "clap")]
+    pub use crate::group::admin::command::GroupOptions;
     #[cfg(feature = "admin")]
     pub use crate::group::admin::group_state::{GroupState, NodeReport};
     pub use crate::host::data_dir::{create_dir, remove_entry};
@@ -92,7 +98,10 @@ pub mod internals {
         Release, ReleaseRequest, check_release, record_release, serve_release,
     };
     pub use crate::sessions::{Known, SessionLimits, Sessions, WriteName};
-    pub use crate::state_machine::{CommandLayout, OnDiskStore, copy_through_snapshot};
+    pub use crate::state_machine::{
+        CommandFilter, CommandId, CommandLayout, FailedCommand, Migrator, OnDiskStore, SchemaView,
+        copy_through_snapshot,
+    };
     pub use crate::voter_client::{VoterClient, VoterEvent};
     pub use crate::voter_host::{VoterHost, vote_slots};
 
@@ -105,8 +114,8 @@ pub mod internals {
         pub use crate::node_core::{
             Action, BootstrapTerms, FileJob, ForceRequest, Input, JoinOptions, MemberChange,
             NodeCore, NodeOptions, Question, QuestionId, RandomValues, RebuildNeed, ReplicaOrder,
-            ReplicaView, Request, RequestId, Response, StateHash, generation_state_at_start,
-            set_group_times,
+            ReplicaView, Request, RequestId, Response, SkipRecord, StateHash,
+            generation_state_at_start, set_group_times,
         };
     }
 

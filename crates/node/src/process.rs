@@ -16,7 +16,7 @@ use tokio::task::JoinError;
 use crate::error::{Error, ErrorKind};
 
 /// Interval at which [`release`] checks whether a store has no reader left.
-const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
+pub(crate) const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Turns a replica's error into a command's, with advice where there is any.
 pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {

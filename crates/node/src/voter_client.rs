@@ -369,8 +369,8 @@ pub(crate) fn log_voters_event(event: &Event) {
         Event::OutdatedVoters { text } => {
             tracing::warn!(%text, "no primary can start until more voters answer");
         }
-        Event::TakeoverStarted { from } => {
-            tracing::warn!(%from, "a majority does not hear the primary; taking over");
+        Event::TakeoverStarted { .. } => {
+            tracing::warn!("a majority does not hear the primary; taking over");
         }
         Event::TakeoverFailed { is_first_race: true, .. } => {
             tracing::info!("another node is taking over at the same time");
@@ -384,7 +384,8 @@ pub(crate) fn log_voters_event(event: &Event) {
         Event::Recorded { version, epoch } => {
             tracing::info!(version = version.0, %epoch, "the voters have recorded a change");
         }
-        event => tracing::info!(?event, "the voters have answered a proposal"),
+        Event::Preempted { by } => tracing::info!(%by, "the voters have promised a later epoch"),
+        Event::Refused { text } => tracing::info!(%text, "the voters have refused a change"),
     }
 }
 

@@ -14,8 +14,13 @@ use crate::runtime::applier::Mark;
 use crate::transfer::{TransferRequest, TransferResponse};
 use crate::voters::{Acceptor, VoterRequest};
 
-const FILE_KINDS: [FileKind; 4] =
-    [FileKind::Catalog, FileKind::Agent, FileKind::Voter, FileKind::GenerationState];
+const FILE_KINDS: [FileKind; 5] = [
+    FileKind::Catalog,
+    FileKind::Agent,
+    FileKind::Voter,
+    FileKind::GenerationState,
+    FileKind::Skips,
+];
 
 /// Returns the formats that come from a peer.
 #[inline]

@@ -68,6 +68,8 @@ pub mod vote {
     pub const INSTANCE: &str = "instance";
     /// The port of a node whose address has port 0.
     pub const PORT: &str = "port";
+    /// The stem of the two slots that exist once a command has failed or was skipped.
+    pub const SKIPS: &str = "skips";
     /// Exists if the commands are CBOR.
     pub const CBOR_MARKER: &str = "cbor";
 }

@@ -124,7 +124,7 @@ pub mod internals {
     pub use crate::core::{
         Action, BackupGrant, BackupRefused, CoreOptions, Event, Fitness, Growth, HostFault, Input,
         Limit, LinkId, OldStore, ReplicaCore, RetainReason, ServingBlocker, SlotBudget, SlotNeed,
-        StreamState, StreamStatus, slot_time_left,
+        StoreLoad, StreamState, StreamStatus, slot_time_left,
     };
     pub use crate::data_part::{DataPart, check_volumes};
     pub use crate::log_recovery::recover_log;

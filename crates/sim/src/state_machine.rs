@@ -106,14 +106,20 @@ impl<S: StateMachine> Simulation<S> {
 }
 
 impl<M: OnDiskStateMachine> Simulation<OnDisk<M>> {
-    /// Creates a simulation of a state on disk, which begins empty in temporary directories.
+    /// Creates a simulation of a state on disk, which begins in temporary directories with all of
+    /// its migrations.
     ///
     /// A replica restarts from a snapshot, so this also finds one that loses data. The files are
     /// real, so it does not test what the database does in a power cut.
     #[must_use]
     pub fn on_disk(replicas: usize, options: M::Options) -> Self {
         let options = Arc::new(options);
-        Self::with_first(replicas, move || Database::open(|dir| OnDiskStore::open(dir, &options)))
+        let open = move |dir: &Path| {
+            let store = OnDiskStore::open(dir, &options)?;
+            store.migrate_for_test(OnDisk::<M>::migration_count(), true)?;
+            Ok(store)
+        };
+        Self::with_first(replicas, move || Database::open(&open))
     }
 }
 
@@ -234,6 +240,7 @@ impl<S: ReplicatedState> UserState for Replica<S> {
 
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let mut context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
+        context.schema_version = S::migration_count();
         context.is_replay = seen.replies.contains_key(&lsn);
 
         let reply = catch_unwind(AssertUnwindSafe(|| context.scope(|| state.apply(command))))
@@ -305,7 +312,9 @@ impl<M: OnDiskStateMachine> State<OnDisk<M>> for Database<M> {
         let machine = self.store.machine();
         let applied = machine.begin().and_then(|mut transaction| {
             let reply = M::apply(&mut transaction, command)?;
-            machine.commit(transaction)?;
+            if !M::is_refusal(&reply) {
+                machine.commit(transaction)?;
+            }
             Ok(reply)
         });
         applied.map_err(|error| format!("a command failed: {error}"))

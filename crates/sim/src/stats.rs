@@ -125,6 +125,11 @@ counters! {
     corrupt_groups [Group] "groups without a sound member";
     refused_corrupt_copies [] "copies of a corrupt store that were refused";
     inherited_corruptions [] "empty nodes that have copied a corrupt store";
+    logged_migrations [Group] "migrations that were logged";
+    local_migrations [Group] "turns at a local migration";
+    converted_stores [] "stores that were rebuilt after a conversion";
+    skipped_commands [Group] "commands that a group has skipped";
+    unskipped_commands [] "failed commands that a corrected program has applied";
     healed_nodes [Group] "damaged nodes that have healed";
     rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
     cancelled_fetches [Ordinary] "fetches of a state that were cancelled";

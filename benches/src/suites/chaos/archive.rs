@@ -29,7 +29,7 @@ pub(super) async fn restore_all(cluster: &Cluster, location: Location) -> Result
     let restore = move || {
         let archive = Archive::open(&location)?;
         let mut found = verify(&archive, &mut |_| {})?;
-        found.replay_all(&scratch, &open_store)?;
+        found.replay_all(&scratch, Some(&open_store))?;
 
         if let Some(finding) = found.findings.pop() {
             return Err(finding);

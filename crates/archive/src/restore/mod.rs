@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::Lsn;
 use outrigger_wal::internals::disk::{
     create_private, make_dir, move_to, remove_all, replace, write_private,
 };
+use outrigger_wal::{Block, Lsn};
 
 pub use self::new_replica::{create_replica, is_staged, stage, unstage};
 use crate::archive::Archive;
@@ -68,6 +68,16 @@ pub fn into_directory<S: StateStore + ?Sized>(
     let store = open(&directory)?;
     replay(archive, plan, &*store, progress)?;
     Ok(store)
+}
+
+/// Does what a restore would, short of opening the store, which needs the program that wrote it.
+pub(crate) fn rehearse(archive: &Archive, plan: &ShardPlan, dir: &Path) -> Result<()> {
+    prepare(dir, &encode(plan, MAX_MANIFEST_BYTES)?)?;
+    let chunks = archive.chunks(&plan.snapshot)?;
+    files::download(archive, &chunks, &dir.join("download"), &mut |_| {})?;
+
+    let from = plan.snapshot.from;
+    read_log(archive, plan, from, |block| records(&block, from, plan.end.lsn).map(drop))
 }
 
 /// Restores a shard without a disk, for tests and simulators. `open` gets the files by their names.
@@ -163,16 +173,8 @@ pub(crate) fn replay(
         return Err(another_program());
     }
 
-    let manifest =
-        archive.check_manifest::<Manifest>(&Manifest::name(plan.shard), &mut Vec::new())?;
-    let manifest = manifest.ok_or(ArchiveError::NoArchive)?;
-    let timeline = manifest.timeline(plan.timeline)?;
-    if timeline.branch.log != plan.log {
-        return Err(ArchiveError::NoArchive);
-    }
-
     let mut run = Vec::new();
-    archive.read_log(&manifest, timeline, from, to, |block| {
+    read_log(archive, plan, from, |block| {
         run.append(&mut records(&block, from, to)?);
         let end = block.end().min(Lsn(to));
         if run.len() >= RUN_RECORDS || end.since(store.applied()) >= RUN_BYTES || end.0 == to {
@@ -190,4 +192,21 @@ pub(crate) fn replay(
 
         Ok(())
     })
+}
+
+/// Passes the blocks from `from` to the end of the plan to `on_block`.
+fn read_log(
+    archive: &Archive,
+    plan: &ShardPlan,
+    from: u64,
+    on_block: impl FnMut(Block) -> Result<()>,
+) -> Result<()> {
+    let manifest =
+        archive.check_manifest::<Manifest>(&Manifest::name(plan.shard), &mut Vec::new())?;
+    let manifest = manifest.ok_or(ArchiveError::NoArchive)?;
+    let timeline = manifest.timeline(plan.timeline)?;
+    if timeline.branch.log != plan.log {
+        return Err(ArchiveError::NoArchive);
+    }
+    archive.read_log(&manifest, timeline, from, plan.end.lsn, on_block)
 }

@@ -197,7 +197,7 @@ fn a_replay_skips_what_has_expired_and_fails_at_what_is_lost() {
     site.write([1050, 1100, 1150, 1200]);
 
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
-    let mut replay = || found.replay_all(scratch.path(), &open_store);
+    let mut replay = || found.replay_all(scratch.path(), Some(&open_store));
     (1250..2000).step_by(50).for_each(|at| site.round(at).unwrap());
     assert_eq!(replay().unwrap(), 2);
 
@@ -295,7 +295,7 @@ fn a_wrong_state_with_valid_checksums_is_reported_until_it_expires() {
     site.round(1050).unwrap();
 
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
-    found.replay_all(scratch.path(), &open_store).unwrap();
+    found.replay_all(scratch.path(), Some(&open_store)).unwrap();
     site.archive.suspect(&Vec::from_iter(found.lost())).unwrap();
     assert_eq!([losses(&site), losses(&site)], [1, 1]);
 

@@ -85,7 +85,7 @@ fn a_fuzzy_snapshot_restores_no_moment_before_it_was_taken() {
 
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
     let scratch = tempfile::tempdir().unwrap();
-    assert_eq!(found.replay_all(scratch.path(), &open_store).unwrap(), 2);
+    assert_eq!(found.replay_all(scratch.path(), Some(&open_store)).unwrap(), 2);
     assert_eq!(found.findings.len(), 0);
 
     site.bucket.delete(site.bucket.names("/log/").split_off(1)).unwrap();

@@ -240,10 +240,15 @@ impl<S: ReplicatedState> InstanceProgram for Embedded<S> {
     }
 
     fn open(&self, dir: &Path, _: &InstanceConfig) -> Result<Application, StoreError> {
+        // No instance of a cluster knows which release the others run.
+        if S::migration_count() > 0 {
+            return Err(StoreError::Unsupported { what: "run migrations in a cluster" });
+        }
+
         let store = Arc::new(S::open_store(dir, &self.options)?);
         let requests =
             Arc::new(Requests { store: Arc::clone(&store), serve: Arc::clone(&self.serve) });
-        let store = S::driven(store);
+        let store = S::driven(store, Arc::default());
         let store_hooks = Some(Arc::clone(&store) as _);
         Ok(Application { store, store_hooks, requests, follow_marks: None })
     }
@@ -262,7 +267,7 @@ fn open_store<S: ReplicatedState>(
     dir: &Path,
     options: &Arc<S::Options>,
 ) -> Result<Arc<dyn StateStore>, StoreError> {
-    Ok(S::driven(Arc::new(S::open_store(dir, options)?)))
+    Ok(S::driven(Arc::new(S::open_store(dir, options)?), Arc::default()))
 }
 
 /// Tells the agent why this process is about to exit.

@@ -288,7 +288,12 @@ impl ConnectionHandle {
         reason: RefusalReason,
         text: String,
     ) {
-        crate::limited!(tracing::info!(?reason, %text, "refused a client"));
+        // A primary dials a node again and again until that node has opened its replica.
+        if reason == RefusalReason::NotReady {
+            tracing::debug!(%text, "refused a connection");
+        } else {
+            crate::limited!(tracing::info!(?reason, %text, "refused a client"));
+        }
         self.send(&answer_envelope(local, envelope), &Message::Refuse { reason, text });
         self.hang_up();
     }

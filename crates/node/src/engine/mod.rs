@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::store::{EngineStore, StoreRef};
 use crate::state_machine::{
-    CommandCodec, CommandEncoding, DrivenStore, ReplicatedState, Replies, Seen, copy_files,
+    CommandCodec, CommandEncoding, CommandFilter, DrivenStore, ReplicatedState, Replies, Seen,
+    check_import, copy_files,
 };
 
 type Open<S> = dyn Fn(&Path) -> Result<S, StoreError> + Send + Sync;
@@ -103,6 +104,8 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
 
     fn import(from: &Path, dir: &Path, at: Lsn, engine: &Self) -> Result<(), StoreError> {
         copy_files(from, dir)?;
+        check_import(dir, |empty| engine.open(empty).map(drop))?;
+
         let store = engine.open(dir)?;
         if store.applied() != Lsn::ZERO {
             return Err(StoreError::other(format_args!(
@@ -125,7 +128,7 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
         store.lock = Some(lock);
     }
 
-    fn driven(store: Arc<EngineStore<S>>) -> Arc<dyn DrivenStore> {
+    fn driven(store: Arc<EngineStore<S>>, _: Arc<CommandFilter>) -> Arc<dyn DrivenStore> {
         store
     }
 

@@ -82,7 +82,7 @@ impl<S: ReplicatedState> Node<S> {
     /// last command received.
     ///
     /// A command is delivered once this node has applied it, so no failover can undo it. A retried
-    /// [named write](super::WriteOptions::once) is delivered once.
+    /// [named write](super::WriteOptions::once) is delivered once, and a skipped command never.
     #[must_use]
     pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
         let next = Position { seen: from, scan: None };
@@ -284,6 +284,9 @@ fn read_batch<S: ReplicatedState>(
             return Ok(Batch { commands: VecDeque::new(), next });
         }
     }
+
+    records.retain(|record| entry::MigrationRecord::decode(&record.body).is_none());
+    running.member.local.command_filter.remove_skipped(&mut records);
 
     // A retried named write may be logged twice, and only the store knows which record it skipped.
     let skipped = if S::replies(&running.store).latest_skipped() > seen {

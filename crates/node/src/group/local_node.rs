@@ -30,6 +30,7 @@ use crate::error::Error;
 use crate::identity::{Certificates, ProcessKind};
 use crate::node_core::{NodeStatus, RoutingState};
 use crate::overload::Limit;
+use crate::state_machine::CommandFilter;
 
 pub(crate) struct LocalNode {
     pub(crate) config: NodeConfig,
@@ -46,6 +47,11 @@ pub(crate) struct LocalNode {
     pub(crate) routing_state: RwLock<RoutingState>,
     /// What a local read would conclude from those two, without their locks.
     pub(crate) allows_local_reads: AtomicBool,
+    /// The same as in `routing_state`, for writes.
+    pub(crate) awaits_migration: AtomicBool,
+    pub(crate) command_filter: Arc<CommandFilter>,
+    /// Whether the closed store was fetched, and so checked, since it was last open.
+    pub(crate) is_store_fetched: AtomicBool,
     /// Whether the core has cancelled the latest fetch of the primary's state.
     pub(crate) is_fetch_cancelled: watch::Sender<bool>,
     pub(crate) writes: Arc<Limit>,
@@ -88,6 +94,9 @@ impl LocalNode {
             status: watch::Sender::default(),
             routing_state: RwLock::new(RoutingState { group, ..RoutingState::default() }),
             allows_local_reads: AtomicBool::new(false),
+            awaits_migration: AtomicBool::new(true),
+            command_filter: Arc::default(),
+            is_store_fetched: AtomicBool::new(false),
             is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),

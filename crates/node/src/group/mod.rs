@@ -67,12 +67,16 @@ use crate::process::{TaskThread, blocking_task};
 use crate::state_machine::ReplicatedState;
 
 pub use self::admin::members::{MemberKind, MemberStatus};
-#[cfg(feature = "clap")]
-pub use self::config::NodeArgs;
+pub use self::admin::report::ReportedCondition;
 pub use self::config::NodeConfig;
 pub use self::feed::ChangeFeed;
 #[cfg(feature = "archive")]
-pub use self::storage::archive::Restore;
+pub use self::storage::{
+    archive::Restore,
+    backup::{Backup, open as open_backup},
+};
+#[cfg(feature = "clap")]
+pub use self::{admin::command::GroupCommand, config::NodeArgs};
 pub use crate::state_machine::write::WriteError;
 
 /// One node of a group, with its state machine. Clones are handles to the same node.
@@ -213,6 +217,7 @@ impl<S: ReplicatedState> Node<S> {
             S::check_value(&options, data_dir).map_err(|error| Error::at(data_dir, error))?;
         }
 
+        crate::state_machine::on_disk::abandoned::wait_for(&config.data_dir);
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         config.check_init(files.vote.as_ref().map(|vote| vote.acceptor()))?;
@@ -424,7 +429,9 @@ impl<S: ReplicatedState> Node<S> {
     /// [`WriteError::InDoubt`] if they were under way. To spare your clients those errors, stop
     /// accepting requests and let the running ones finish first.
     ///
-    /// On success the store has been dropped, and the directory can be opened again.
+    /// On success the store has been dropped, and the directory can be opened again. A `copy_to` or
+    /// `verify` that is under way is not awaited: it keeps its database open until it or the process
+    /// ends, and [`Node::open`] waits for it.
     ///
     /// # Errors
     /// - [`ErrorKind::InUse`] if a read, a transaction or an import is still under way after

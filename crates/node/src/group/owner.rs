@@ -34,6 +34,10 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         self.local.status.borrow().waiting.as_ref().map(ToString::to_string)
     }
 
+    fn awaits_migration(&self) -> bool {
+        self.local.awaits_migration.load(Ordering::Acquire)
+    }
+
     fn check_can_read(&self, level: ReadLevel) -> Result<(), Error> {
         self.check_open()?;
         let status = self.local.status.borrow();

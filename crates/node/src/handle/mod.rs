@@ -114,6 +114,11 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
         None
     }
 
+    /// Returns whether the state lacks a migration that is due.
+    fn awaits_migration(&self) -> bool {
+        false
+    }
+
     /// Fails once the owner has failed or is shut down.
     fn check_open(&self) -> Result<(), Error>;
 

@@ -263,6 +263,11 @@ impl<S: ReplicatedState> dyn Owner<S> {
             } else if is_linearizable {
                 replica.readable(level, time_left()).await?;
             }
+
+            // A new database has no tables before its first migration.
+            if !has_caught_up && self.awaits_migration() {
+                return Err(Error::new(ErrorKind::CatchingUp, "its schema is being migrated"));
+            }
             state()?.caught_up.store(true, Ordering::Release);
         }
         if !is_linearizable {

@@ -68,6 +68,8 @@ pub struct LockedReplica {
     identity: Identity,
     settings: ReplicaSettings,
     probe: DiskProbe,
+    /// Whether the store is a copy that was checked a moment ago.
+    pub(crate) is_store_verified: bool,
 }
 
 /// What distinguishes one replica's process from another's.
@@ -105,7 +107,14 @@ impl ReplicaDir {
         // ORDER: a directory with the marker of its creation may be emptied, so the marker is gone
         // before the replica acknowledges anything.
         self.finish_init()?;
-        Ok(LockedReplica { dir: dir.to_owned(), lock: self.lock, identity, settings, probe })
+        Ok(LockedReplica {
+            dir: dir.to_owned(),
+            lock: self.lock,
+            identity,
+            settings,
+            probe,
+            is_store_verified: false,
+        })
     }
 }
 
@@ -157,8 +166,8 @@ impl LockedReplica {
         // ORDER: the store has opened, so this release understands the directory.
         release::record_release(&self.dir);
 
-        options.store_corruption = store_check::check_before_open(&self.dir, &*store);
-        let Self { dir, lock, settings, probe, .. } = self;
+        options.store_corruption = store_check::marked_corruption(&self.dir);
+        let Self { dir, lock, settings, probe, is_store_verified, .. } = self;
         let tls = options.net.tls.as_ref();
         let dispatcher = Arc::new(RequestDispatcher::default());
         let services = dispatcher.add_to(services);
@@ -196,6 +205,7 @@ impl LockedReplica {
             rate => rate.max(MIN_BACKUP_BYTES_PER_SECOND),
         };
         let readers = Readers {
+            store: Arc::downgrade(&store),
             #[cfg(feature = "archive")]
             archiver: None,
             _backups: dispatcher.start_backups(
@@ -204,7 +214,13 @@ impl LockedReplica {
                 repairs.queue(),
                 backup_rate,
             )?,
-            _store_check: StoreCheck::start(&dir, &replica, Arc::clone(&store), scrub_rate)?,
+            _store_check: StoreCheck::start(
+                &dir,
+                &replica,
+                Arc::clone(&store),
+                scrub_rate,
+                is_store_verified,
+            )?,
             _repairs: repairs,
             _suspended_rebuild: SuspendedRebuild::watch(&dir, &replica)?,
         };
@@ -252,12 +268,22 @@ pub struct ReplicaHost {
 
 /// The threads that read the log or the store. They exit when this is dropped.
 struct Readers {
+    store: Weak<dyn StateStore>,
     #[cfg(feature = "archive")]
     archiver: Option<Arc<Archiver>>,
     _backups: BackupThread,
     _store_check: StoreCheck,
     _repairs: RepairWorker,
     _suspended_rebuild: Option<SuspendedRebuild>,
+}
+
+impl Drop for Readers {
+    /// Runs before the fields are dropped, which waits for their threads.
+    fn drop(&mut self) {
+        if let Some(store) = self.store.upgrade() {
+            store.cancel_copies();
+        }
+    }
 }
 
 /// Why a replica does not do its work.

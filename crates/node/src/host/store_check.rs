@@ -1,5 +1,5 @@
-//! Checksum verification of the store: a brief check before a mirror opens, and rate-limited
-//! scrubbing while any replica runs.
+//! Checksum verification of the store: rate-limited scrubbing while a replica runs. No start waits
+//! for it, because a store's check may be one call that reads everything.
 //!
 //! A mirror with a corrupt store has to be rebuilt from a sound primary. A primary only reports the
 //! corruption, so that its node or coordinator can switch over. The former primary is then handled
@@ -21,15 +21,13 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use outrigger_replica::internals::CORRUPTION_MARKER;
 use outrigger_replica::internals::layout;
-use outrigger_replica::internals::{CORRUPTION_MARKER, ControlFile};
 use outrigger_replica::{Replica, StateStore, Status, StoreCall, StoreError, StoreFault};
 use outrigger_wal::internals::disk::create_private;
 
 use crate::error::Error;
 
-/// Limit of the check before a mirror opens. Its primary waits longer than that for it.
-const STARTUP_CHECK_LIMIT: Duration = Duration::from_secs(1);
 /// Time between two passes over the store.
 const PASS_INTERVAL: Duration = Duration::from_secs(3600);
 /// Time until a failed call is first repeated. It doubles, because each attempt may be expensive.
@@ -37,33 +35,14 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Time between two looks at the replica's status.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns what is corrupt in the store of the replica in `dir`, if the marker file or a short
-/// check of a mirror shows it.
-pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<String> {
-    if is_marked_corrupt(dir) {
-        let reason = std::fs::read_to_string(marker_path(dir));
-        return Some(reason.unwrap_or_else(|error| format!("its marker cannot be read: {error}")));
-    }
-
-    let control = Replica::read_control(dir);
-
-    // A primary is not delayed, because the whole shard waits for it.
-    let is_mirror = |ControlFile { identity, config, .. }: ControlFile| {
-        config.is_some_and(|config| config.primary != identity.instance)
-    };
-    if !control.is_ok_and(is_mirror) {
+/// Returns what is corrupt in the store of the replica in `dir`, if it has the marker file.
+pub(crate) fn marked_corruption(dir: &Path) -> Option<String> {
+    if !is_marked_corrupt(dir) {
         return None;
     }
 
-    let began = Instant::now();
-    match StoreError::catch(|| store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT)) {
-        Err(StoreError::Corrupt { place, what }) => Some(format!("{place}: {what}")),
-        Err(error) => {
-            tracing::warn!(%error, "the store cannot be verified; starting without this check");
-            None
-        }
-        Ok(()) => None,
-    }
+    let reason = std::fs::read_to_string(marker_path(dir));
+    Some(reason.unwrap_or_else(|error| format!("its marker cannot be read: {error}")))
 }
 
 /// Returns whether the store of the replica in `dir` has the marker file.
@@ -105,12 +84,14 @@ impl Drop for StoreCheck {
 }
 
 impl StoreCheck {
-    /// Starts the thread. With a rate of 0 it verifies nothing.
+    /// Starts the thread. With a rate of 0 it verifies nothing. A store that `is_verified` gets its
+    /// first pass only after the usual interval.
     pub(crate) fn start(
         dir: &Path,
         replica: &Replica,
         store: Arc<dyn StateStore>,
         bytes_per_second: u64,
+        is_verified: bool,
     ) -> Result<Self, Error> {
         let (running, owner) = mpsc::channel();
         let checker = Checker {
@@ -121,8 +102,9 @@ impl StoreCheck {
             bytes_per_second,
             owner,
         };
+        let first_pass = Instant::now() + if is_verified { PASS_INTERVAL } else { Duration::ZERO };
         let thread = crate::process::spawn_thread("store-check", move || {
-            checker.replica.fail_on_panic(|| checker.run());
+            checker.replica.fail_on_panic(|| checker.run(first_pass));
 
             // The replica may be closing because of a corruption that was found a moment ago.
             checker.update_marker(&checker.replica.status());
@@ -143,8 +125,7 @@ struct Checker {
 }
 
 impl Checker {
-    fn run(&self) {
-        let mut next_pass = Instant::now();
+    fn run(&self, mut next_pass: Instant) {
         let mut retry_pause = FIRST_RETRY_PAUSE;
         let mut retry_at = None;
         let mut too_little_bytes = None;
@@ -239,113 +220,16 @@ impl Checker {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-    use outrigger_replica::{Identity, PairStore, Snapshot};
-    use outrigger_wal::FileId;
-    use outrigger_wal::Record;
-    use outrigger_wal::internals::disk::{DiskExt, PlainDisk, PlainOptions};
-    use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
-
     use super::*;
-
-    /// A store that may be corrupt.
-    struct FaultyStore(bool);
-
-    impl StateStore for FaultyStore {
-        fn apply(&self, _: &[Record]) -> Result<(), StoreError> {
-            Ok(())
-        }
-
-        fn applied(&self) -> Lsn {
-            Lsn::ZERO
-        }
-
-        fn advance(&self, _: Lsn) {}
-
-        fn checkpoint(&self) -> Result<Lsn, StoreError> {
-            Ok(Lsn::ZERO)
-        }
-
-        fn checkpointed(&self) -> Lsn {
-            Lsn::ZERO
-        }
-
-        fn snapshot(&self) -> Result<Snapshot, StoreError> {
-            PairStore::default().snapshot()
-        }
-
-        fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-            let place = "a table".to_owned();
-            let what = "rotten".to_owned();
-            if self.0 { Err(StoreError::Corrupt { place, what }) } else { Ok(()) }
-        }
-    }
-
-    /// The data directory of instance 2, whose configuration names this primary.
-    fn instance_dir(primary: u128) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().unwrap();
-        let identity = Identity {
-            cluster: ClusterId(1),
-            shard: ShardId(0),
-            instance: InstanceId(2),
-            log: LogId(3),
-            segment_bytes: 1 << 20,
-        };
-        Replica::init(dir.path(), identity).unwrap();
-        std::fs::create_dir(dir.path().join("store")).unwrap();
-
-        let replica = |instance| ReplicaInfo {
-            instance: InstanceId(instance),
-            addresses: Vec::new(),
-            is_member: true,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable: DurableMark::NONE,
-            command_version: 0,
-        };
-
-        let config = ShardConfig {
-            version: ConfigVersion(1),
-            epoch: Epoch { number: 1, nonce: 1 },
-            primary: InstanceId(primary),
-            replicas: vec![replica(1), replica(2)],
-            min_in_sync: MinInSync::One,
-            recheck_epoch: 0,
-            accepted_loss: None,
-            commit: DurableMark::NONE,
-        };
-
-        let mut options = PlainOptions::new(dir.path().join("wal"));
-        options.instance_dir = Some(dir.path().to_owned());
-        let mut disk = PlainDisk::open(options).unwrap();
-        let (generation, control) = ControlFile::read(&mut disk.blocking()).unwrap();
-        let control = ControlFile { config: Some(config), ..control };
-        let slot = dir.path().join(FileId::Control(0).name());
-        std::fs::write(slot, control.encode(generation + 1)).unwrap();
-        dir
-    }
-
-    #[test]
-    fn a_mirrors_store_is_checked_at_startup() {
-        let dir = instance_dir(1);
-        assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
-        let text = check_before_open(dir.path(), &FaultyStore(true)).unwrap();
-        assert!(text.contains("rotten"), "{text}");
-    }
 
     #[test]
     fn a_store_stays_marked_in_any_role_until_it_is_replaced() {
-        for dir in [1, 2].map(instance_dir) {
-            write_marker(&marker_path(dir.path()), "rotten").unwrap();
-            assert_eq!(check_before_open(dir.path(), &FaultyStore(false)).unwrap(), "rotten");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("store")).unwrap();
+        write_marker(&marker_path(dir.path()), "rotten").unwrap();
+        assert_eq!(marked_corruption(dir.path()).unwrap(), "rotten");
 
-            std::fs::remove_dir_all(dir.path().join("store")).unwrap();
-            assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
-        }
-    }
-
-    #[test]
-    fn a_primarys_store_is_not_checked_at_startup() {
-        assert_eq!(check_before_open(instance_dir(2).path(), &FaultyStore(true)), None);
+        std::fs::remove_dir_all(dir.path().join("store")).unwrap();
+        assert_eq!(marked_corruption(dir.path()), None);
     }
 }

@@ -22,7 +22,7 @@ impl NodeCore {
     /// recorded configuration, which a primary has before it serves.
     pub(super) fn lowest_command_version(&self) -> Option<u32> {
         let config = &self.recorded.as_ref()?.config;
-        lowest(config, self.options.instance, self.options.command_version)
+        lowest(config, self.options.instance, self.options.program.command_version)
     }
 
     pub(super) fn watch_command_version(&mut self) {
@@ -54,7 +54,7 @@ impl NodeCore {
         let Some(value) = &self.recorded else { return false };
 
         let own = value.config.replica(self.options.instance);
-        own.is_some_and(|replica| replica.command_version != self.options.command_version)
+        own.is_some_and(|replica| replica.command_version != self.options.program.command_version)
     }
 }
 

@@ -47,6 +47,11 @@ pub enum WaitingFor {
     /// The node [adds itself](crate::NodeConfig::join) to a group, and cannot until somebody has
     /// changed something. It keeps trying.
     Join(JoinRefusal),
+    /// A migration is running, or is about to.
+    Migration,
+    /// A command has failed again after a restart, and no replica has applied it. The node waits for
+    /// a corrected program, or until an administrator skips the command.
+    Command,
 }
 
 /// Why a node cannot add itself to a group.
@@ -101,6 +106,36 @@ pub enum StateMismatch {
         /// Where the states were compared.
         at: Lsn,
     },
+    /// It may differ from the primary's, because `open` has converted the two databases to a new
+    /// `STATE_VERSION` at different points of the log. The node fetches the primary's state as soon
+    /// as the group can spare it.
+    Converted {
+        /// The later of those points.
+        at: Lsn,
+    },
+}
+
+/// Why a migration of a node's program has not run there yet. Neither is a fault.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum PendingMigration {
+    /// Other replicas lack it, or do not answer.
+    Upgrade {
+        /// Their addresses.
+        nodes: Vec<String>,
+    },
+    /// It is a local one, and the node waits for its turn.
+    Turn,
+}
+
+/// What is wrong with the archive of a group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum ArchiveFault {
+    /// The node cannot archive at present. The message says since when, and why.
+    Failing(String),
+    /// The archive has no complete snapshot yet, so nothing can be restored from it.
+    NothingRestorable,
 }
 
 /// A comparison that gave no verdict on a node's state, because other replicas ran another
@@ -133,6 +168,12 @@ impl Display for Staleness {
 impl Display for StateMismatch {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let (at, other) = match self {
+            Self::Converted { .. } => {
+                return f.write_str(
+                    "its database was converted to a new `STATE_VERSION` at another point of the \
+                     log than the primary's, so it is about to be rebuilt",
+                );
+            }
             Self::FromPrimary { at } => (at, "the primary's"),
             Self::FromMajority { at } => (at, "that of a majority"),
         };
@@ -141,6 +182,28 @@ impl Display for StateMismatch {
             "its state at LSN {at} differs from {other}, so `apply` is not deterministic or a \
              state was changed from outside"
         )
+    }
+}
+
+impl Display for PendingMigration {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Upgrade { nodes } => {
+                write!(f, "its next migration waits until {} has it too", nodes.join(" and "))
+            }
+            Self::Turn => f.write_str("it waits for its turn to run a local migration"),
+        }
+    }
+}
+
+impl Display for ArchiveFault {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Failing(message) => message,
+            Self::NothingRestorable => {
+                "nothing can be restored from its archive until the first snapshot is complete"
+            }
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 //! A *survey* is the set of descriptions from one round of such requests. Bootstrap, joining,
 //! member changes and forced recovery all decide from surveys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use outrigger_net::internals::rpc::RpcTarget;
@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::NodeCore;
 use super::conditions::StateMismatch;
 use super::requests::Pending;
-use crate::state_machine::{CommandEncoding, CommandLayout, LayoutMismatch};
+use super::schema::{Conversion, Turn};
+use crate::state_machine::{CommandEncoding, CommandId, CommandLayout, LayoutMismatch};
 
 /// The only shard of a group.
 pub(crate) const SHARD: ShardId = ShardId(0);
@@ -79,6 +80,17 @@ pub struct Description {
     pub(super) removals: Option<u64>,
     /// The order of the fields and variants in its program's commands and replies.
     pub(super) layout: Option<Arc<CommandLayout>>,
+    /// The number of migrations that its program has.
+    #[serde(default)]
+    pub(super) migrations: u32,
+    /// Why one of them has failed on it.
+    pub(super) migration_failure: Option<String>,
+    pub(super) conversion: Option<Conversion>,
+    pub(super) turn: Option<Turn>,
+    /// The command that it has promised not to apply.
+    pub(super) promise: Option<CommandId>,
+    #[serde(default)]
+    pub(super) skipped: BTreeSet<CommandId>,
 }
 
 /// The hash of a replica's state at the latest comparison.
@@ -205,7 +217,7 @@ impl NodeCore {
             process: options.random_values.process,
             group: self.group().map(|group| group.0),
             terms: options.terms.clone(),
-            command_version: options.command_version,
+            command_version: options.program.command_version,
             wants_bootstrap: options.init || is_asked_to_bootstrap,
             is_restoring: self.is_restoring(),
             is_primary: self.is_primary(),
@@ -235,6 +247,12 @@ impl NodeCore {
             may_vote: self.may_vote(),
             removals: recorded_voters.map(|voters| voters.removals().count()),
             layout: options.layout.clone(),
+            migrations: options.program.migrations,
+            migration_failure: self.migration_failure.clone(),
+            conversion: self.conversion(),
+            turn: self.turn(),
+            promise: self.skips.saved.promise(),
+            skipped: self.skips.saved.skipped.clone(),
         }
     }
 
@@ -261,7 +279,7 @@ impl NodeCore {
 
         let Some(replica) = self.replica() else { return false };
         let has_fault = replica.store_fault.as_ref().is_some_and(|fault| !fault.call.is_optional());
-        has_fault || replica.serving_blocker.is_some()
+        has_fault || replica.serving_blocker.is_some() || self.turn().is_some()
     }
 
     /// Returns the node of a survey that is the primary of this node's group.

@@ -101,7 +101,13 @@ impl NodeCore {
         };
 
         match vote {
-            Ok(vote) => self.actions.push(Action::Files(FileJob::CreateVote(Box::new(vote)))),
+            Ok(vote) => {
+                // ORDER: the new replica may replay the whole log, so it knows the skips first.
+                for node in others.values().filter(|node| node.is_of_cluster(vote.cluster())) {
+                    self.learn_skips(node);
+                }
+                self.actions.push(Action::Files(FileJob::CreateVote(Box::new(vote))));
+            }
             Err(cause) => {
                 let message = format!("a peer has described a vote that is invalid: {cause}");
                 self.fail(Failure::Unusable(Error::new(ErrorKind::InvalidData, message)));

@@ -9,16 +9,19 @@ use outrigger_replica::internals::generation::{Fence, GenerationState, ReplicaRe
 use outrigger_replica::internals::voters::{
     self, Acceptor, MemberKind, ReplicaPosition, VoterRequest,
 };
-use outrigger_replica::internals::{HostFault, ServingBlocker};
+use outrigger_replica::internals::{HostFault, ServingBlocker, StoreLoad};
 use outrigger_replica::{BaseBackupNeed, FailureCause, Role, StoreFault};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
+use super::conditions::ArchiveFault;
 use super::description::{Description, StateHash};
+use super::failed_command::SkipRecord;
 use super::forced_recovery::{ForceRequest, NewGeneration};
 use super::self_join::JoinDenial;
 use super::tasks::QuestionId;
 use crate::error::Error;
+use crate::state_machine::{CommandId, CopyProgress, FailedCommand, SchemaView};
 
 #[derive(Debug)]
 pub enum Input {
@@ -64,6 +67,8 @@ pub enum Input {
     },
     /// What [`FileJob::StandDown`] has found. The end of that job follows.
     LogRead(Result<ReplicaReport, Error>),
+    /// How far [`FileJob::FetchState`] has come.
+    FetchProgress(CopyProgress),
     /// The operating system has refused the current job, which is repeated until it is done.
     FilesPaused(Error),
     /// The answer to [`Action::Files`].
@@ -115,7 +120,7 @@ pub enum ReplicaOrder {
     Recorded(ShardConfig),
     QuorumLost(Epoch),
     HostFault(Option<HostFault>),
-    StoreBusy(bool),
+    StoreLoad(StoreLoad),
     /// Ask the primary for a switchover to this replica.
     RequestSwitchover {
         max_pause: Duration,
@@ -154,6 +159,12 @@ pub enum FileJob {
     },
     /// Forget that the state differed from the primary's at this LSN.
     ConfirmState { at: Lsn },
+    /// Save this record. From then on, skip its commands and hold this one back.
+    SaveSkips { record: Box<SkipRecord>, held: Option<CommandId> },
+    /// As the primary, try the next migrations up to this schema version, and log them.
+    LogMigration { limit: u32 },
+    /// Run the local migrations that are due.
+    MigrateLocally,
     /// Close the vote, the replica and the port.
     Withdraw,
     /// Close the vote, the replica and the port, and remove the vote.
@@ -172,6 +183,7 @@ impl FileJob {
                 | Self::CreateVote(_)
                 | Self::StandDown(_)
                 | Self::Admit { .. }
+                | Self::SaveSkips { .. }
                 | Self::DiscardVote
         )
     }
@@ -208,6 +220,8 @@ pub enum Request {
     ForcePrimary(ForceRequest),
     /// Leave the present generation for one that is being started. The response is a description.
     Fence(Fence),
+    /// Promise not to apply this command, which is skipped once all replicas have.
+    Skip(Box<FailedCommand>),
     /// Switch over to a mirror, if the node is the primary.
     Leave,
     /// Shut the node down.
@@ -277,6 +291,15 @@ pub struct ReplicaView {
     pub state_hash: Option<StateHash>,
     /// Where the state differed from the primary's at the last complete comparison.
     pub differs_at: Option<Lsn>,
+    /// `None` unless the state is on disk.
+    pub schema: Option<SchemaView>,
+    /// The latest command that has failed in this process.
+    pub failed_command: Option<FailedCommand>,
+    /// The copy that the store is making of itself.
+    pub copy: Option<CopyProgress>,
+    pub archive_fault: Option<ArchiveFault>,
+    /// Why the node cannot reload its certificate files.
+    pub certificate_fault: Option<String>,
 }
 
 impl ReplicaView {

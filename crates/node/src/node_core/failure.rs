@@ -18,8 +18,9 @@ pub enum Failure {
     /// The node's vote could not be saved. A restart may help.
     #[error("cannot save the vote: {0}")]
     Vote(Error),
-    /// A command cannot be decoded, or `apply` panicked. The node meets the same command after a
-    /// restart, so only a corrected program helps.
+    /// A command cannot be decoded, or `apply` has failed or panicked. A node that is started again
+    /// meets the same command. If no replica can apply it, the node then
+    /// [waits](crate::WaitingFor::Command) for a corrected program, or until the command is skipped.
     #[error("{message}")]
     Command {
         /// The LSN of the command.

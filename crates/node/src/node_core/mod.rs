@@ -23,10 +23,10 @@
 //! | getting a vote | `bootstrap` and `seeds` decide, `entry` acts |
 //! | becoming a member | `formation` decides, `joining` acts; `moves` |
 //! | adding itself | `application` asks, `self_join` decides on the primary; `replacement`, `silent_voters` |
-//! | running | `open_replica`, `command_version`, `store_watch`, `state_mismatch`, `rebuilding` |
+//! | running | `open_replica`, `command_version`, `store_watch`, `state_mismatch`, `rebuilding`, `schema`, `failed_command` |
 //! | requests | `requests`, `member_change`, `switchover` |
 //! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
-//! | reporting | `status`, `readiness`, `health`, `conditions`, `failure`, `description` |
+//! | reporting | `status`, `readiness`, `health`, `condition`, `conditions`, `failure`, `description` |
 //! | trouble with other nodes | `address_conflict`, `handshake_errors`, `recent_errors` |
 //! | plumbing | `event`, `tasks`, `timeouts` |
 
@@ -36,12 +36,14 @@ mod bootstrap;
 #[cfg(test)]
 mod bootstrap_model;
 mod command_version;
+mod condition;
 mod conditions;
 #[expect(missing_docs, reason = "internal")]
 mod description;
 mod entry;
 #[expect(missing_docs, reason = "internal")]
 mod event;
+mod failed_command;
 mod failure;
 mod forced_recovery;
 mod formation;
@@ -60,6 +62,7 @@ mod rebuilding;
 mod recent_errors;
 mod replacement;
 mod requests;
+mod schema;
 mod seeds;
 mod self_join;
 mod silent_voters;
@@ -82,6 +85,7 @@ use outrigger_replica::internals::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use self::entry::Entry;
+use self::failed_command::Skips;
 use self::forced_recovery::RecoveryAttempt;
 use self::generations::GenerationChange;
 use self::moves::Moves;
@@ -92,12 +96,14 @@ use self::requests::Pending;
 use self::switchover::OutgoingSwitchover;
 use self::tasks::{Answers, PollPause, Task, Tasks};
 use crate::error::Error;
-use crate::state_machine::CommandLayout;
+use crate::state_machine::{CommandLayout, CopyProgress};
 
 #[cfg(test)]
 pub(crate) use self::bootstrap::{first_voter, tests::first};
+pub use self::condition::Condition;
 pub use self::conditions::{
-    JoinRefusal, NotCompared, Staleness, StateMismatch, Waiting, WaitingFor,
+    ArchiveFault, JoinRefusal, NotCompared, PendingMigration, Staleness, StateMismatch, Waiting,
+    WaitingFor,
 };
 pub(crate) use self::description::Description;
 pub use self::description::{BootstrapTerms, StateHash};
@@ -106,6 +112,7 @@ pub use self::event::{
     Action, FileJob, Input, MemberChange, Question, RebuildNeed, ReplicaOrder, ReplicaView,
     Request, RequestId, Response,
 };
+pub use self::failed_command::SkipRecord;
 pub use self::failure::Failure;
 pub use self::forced_recovery::{ForceRequest, NewGeneration};
 pub use self::generations::generation_state_at_start;
@@ -114,7 +121,7 @@ pub use self::readiness::Readiness;
 pub use self::seeds::JoinOptions;
 pub(crate) use self::self_join::JoinDenial;
 pub(crate) use self::status::RoutingState;
-pub use self::status::{NodeRole, NodeStatus};
+pub use self::status::{NodeRole, NodeStatus, Program};
 pub use self::tasks::QuestionId;
 pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
 
@@ -129,7 +136,9 @@ pub struct NodeOptions {
     /// The group of the replica that the directory holds, if it holds one.
     pub replica_group: Option<ClusterId>,
     pub terms: BootstrapTerms,
-    pub command_version: u32,
+    pub program: Program,
+    /// What the directory holds about commands that have failed.
+    pub skips: SkipRecord,
     pub layout: Option<Arc<CommandLayout>>,
     /// Whether a write is answered only when the mirror has applied it.
     pub waits_for_apply: bool,
@@ -188,6 +197,11 @@ pub struct NodeCore {
     failed_fetch: Option<FailedFetch>,
     /// Whether the state was outvoted, and no majority has agreed with its replacement yet.
     was_outvoted: bool,
+    /// How far the current fetch has come.
+    fetch_progress: Option<CopyProgress>,
+    skips: Skips,
+    /// Why a migration has failed on this node since it was started.
+    migration_failure: Option<String>,
     requests: BTreeMap<RequestId, Pending>,
     outgoing_switchover: Option<OutgoingSwitchover>,
     /// The last forced recovery that this node has driven.
@@ -211,8 +225,8 @@ enum Phase {
     Removed,
     /// The node is fenced for a new generation, or was left out of one.
     BetweenGenerations(GenerationChange),
-    /// The node has failed, but does not report it before its vote is out of use. A program that
-    /// exits on the news would otherwise vote again after its restart.
+    /// The node has failed, but does not report it before its files show that. A program that
+    /// exits on the news might otherwise vote again after its restart.
     Withdrawing(Failure),
     Failed(Failure),
     Closed,
@@ -258,6 +272,7 @@ impl NodeCore {
 
         let mut core = Self {
             timeouts: Timeouts::new(options.takeover),
+            skips: Skips::new(options.skips.clone()),
             options,
             now,
             phase,
@@ -276,6 +291,8 @@ impl NodeCore {
             next_rebuild: now,
             failed_fetch: None,
             was_outvoted: false,
+            fetch_progress: None,
+            migration_failure: None,
             requests: BTreeMap::new(),
             outgoing_switchover: None,
             forced_recovery: None,
@@ -391,6 +408,9 @@ impl NodeCore {
             Input::Abandoned(id) => self.forget_request(id),
             Input::Answered { question, response } => {
                 if let Some(Response::Description(node)) = &response {
+                    if self.group().is_some_and(|own| node.is_of_cluster(own)) {
+                        self.learn_skips(node);
+                    }
                     self.hear_of(node);
                     self.watch_for_conflict(node);
                 }
@@ -403,6 +423,7 @@ impl NodeCore {
                 Ok(()) => self.respond(id, Response::Done),
                 Err(error) => self.respond(id, Response::InDoubt(error.to_string())),
             },
+            Input::FetchProgress(progress) => self.fetch_progress = Some(progress),
             Input::FilesPaused(error) => self.paused_job = Some(error),
             Input::FilesDone { job, result } => {
                 // An opening that was refused is repeated, so the pause goes on.
@@ -430,6 +451,8 @@ impl NodeCore {
             Task::ForcedRecovery => self.continue_forced_recovery(answers),
             Task::ClientAddress => self.learn_client_address(answers),
             Task::Comparison => self.continue_comparison(answers),
+            Task::Schema => self.continue_schema(answers),
+            Task::FailedCommand => self.continue_failed_command(answers),
             Task::OutgoingSwitchover => self.continue_outgoing_switchover(answers),
             Task::Request(id) => self.continue_request(id, answers),
         }
@@ -439,6 +462,10 @@ impl NodeCore {
         match (job, &self.phase, result) {
             (FileJob::Shut(id), _, result) => {
                 self.respond(*id, result.map_or_else(Response::Failed, |()| Response::Done));
+            }
+            (FileJob::SaveSkips { record, .. }, _, result) => self.on_skips_saved(record, result),
+            (FileJob::LogMigration { .. } | FileJob::MigrateLocally, _, result) => {
+                self.on_migration_job_done(result);
             }
             (FileJob::Withdraw | FileJob::DiscardVote, Phase::Withdrawing(failure), _) => {
                 self.enter(Phase::Failed(failure.clone()));
@@ -473,6 +500,7 @@ impl NodeCore {
     /// Changes the phase, and ends what the old one was waiting for.
     fn enter(&mut self, phase: Phase) {
         self.cancel_fetch();
+        self.fetch_progress = None;
         self.phase = phase;
         self.tasks.cancel(Task::Phase);
         self.pause = PollPause::default();
@@ -499,6 +527,11 @@ impl NodeCore {
         let (job, phase) = match failure {
             Failure::Copied => (FileJob::Withdraw, Phase::Withdrawing(failure)),
             Failure::RolledBack { .. } => (FileJob::DiscardVote, Phase::Withdrawing(failure)),
+            // ORDER: the command is on disk before the program exits on the news.
+            Failure::Command { .. } => {
+                self.save_skips();
+                (FileJob::CloseReplica { outvoted_at: None }, Phase::Withdrawing(failure))
+            }
             _ => (FileJob::CloseReplica { outvoted_at: None }, Phase::Failed(failure)),
         };
 

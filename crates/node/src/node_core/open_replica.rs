@@ -11,7 +11,7 @@ use outrigger_replica::Role;
 use outrigger_replica::internals::voters::{
     self, Acceptor, QuorumClient, QuorumOptions, RegisterValue, VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::internals::{CoreOptions, HostFault};
+use outrigger_replica::internals::{CoreOptions, HostFault, StoreLoad};
 use outrigger_wal::Micros;
 
 use super::application::LastDenial;
@@ -19,6 +19,7 @@ use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
+use super::schema::SchemaWatch;
 use super::silent_voters::SilentVoter;
 use super::state_mismatch::HashComparison;
 use super::store_watch::StoreWatch;
@@ -42,6 +43,7 @@ const LONGEST_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 const SHORTEST_LOOK_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two looks while a takeover is due.
 const ORPHAN_LOOK_PAUSE: Duration = Duration::from_millis(50);
+const MIGRATION_LOOK_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_LOOK_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -58,6 +60,7 @@ pub(super) struct OpenReplica {
     pub(super) rollback: Option<String>,
     pub(super) health: Health,
     pub(super) store: StoreWatch,
+    pub(super) schema: SchemaWatch,
     pub(super) hash_comparison: Option<HashComparison>,
     pub(super) silent_voters: BTreeMap<VoterId, SilentVoter>,
     pub(super) join_denial: Option<LastDenial>,
@@ -71,7 +74,7 @@ pub(super) struct OpenReplica {
     silent_for: Option<Duration>,
     /// What the replica was told last.
     host_fault: Option<HostFault>,
-    is_store_busy: bool,
+    store_load: StoreLoad,
 }
 
 impl OpenReplica {
@@ -138,6 +141,7 @@ impl NodeCore {
             rollback: None,
             health: Health::new(self.now),
             store: StoreWatch::default(),
+            schema: SchemaWatch::default(),
             hash_comparison: None,
             silent_voters: BTreeMap::new(),
             join_denial: None,
@@ -148,7 +152,7 @@ impl NodeCore {
             silence: PrimarySilence::default(),
             silent_for: None,
             host_fault: None,
-            is_store_busy: false,
+            store_load: StoreLoad::Idle,
         });
         self.begin_rounds(Phase::Joining);
     }
@@ -163,6 +167,7 @@ impl NodeCore {
         // the state is saved.
         self.actions.push(Action::DisconnectVoters);
         self.tasks.cancel(Task::Comparison);
+        self.tasks.cancel(Task::Schema);
         self.finish_outgoing_switchover();
         self.end_replica_requests();
     }
@@ -260,6 +265,8 @@ impl NodeCore {
         self.watch_rebuild_need();
         self.forget_needless_fetch();
         self.watch_store();
+        self.watch_schema();
+        self.watch_failed_command();
 
         let Some(open) = &mut self.open_replica else { return };
         let Some(replica) = &self.seen else { return };
@@ -277,6 +284,13 @@ impl NodeCore {
         let unchanged_for = self.now.since(open.changed_at);
 
         let mut pause = (unchanged_for / 4).min(IDLE_LOOK_PAUSE);
+
+        // A replica announces neither the start of a migration nor its end, and a primary that
+        // noticed the start too late would step down.
+        let is_migrating = self.replica().and_then(|replica| replica.schema?.running).is_some();
+        if is_migrating || (self.awaits_migration() && self.holds_data()) {
+            pause = pause.min(MIGRATION_LOOK_PAUSE);
+        }
 
         // Only a member can take over, so no other node has to notice the silence in time.
         if let Some(silent_for) = open.silent_for
@@ -377,9 +391,15 @@ impl NodeCore {
             open.host_fault = fault;
             self.actions.push(Action::Replica(ReplicaOrder::HostFault(fault)));
         }
-        if open.is_store_busy != replica.is_store_busy {
-            open.is_store_busy = replica.is_store_busy;
-            self.actions.push(Action::Replica(ReplicaOrder::StoreBusy(replica.is_store_busy)));
+
+        let load = match replica.schema.and_then(|schema| schema.running) {
+            Some(_) => StoreLoad::Migrating,
+            None if replica.is_store_busy => StoreLoad::Busy,
+            None => StoreLoad::Idle,
+        };
+        if open.store_load != load {
+            open.store_load = load;
+            self.actions.push(Action::Replica(ReplicaOrder::StoreLoad(load)));
         }
     }
 

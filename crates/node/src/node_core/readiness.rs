@@ -6,12 +6,13 @@
 use std::fmt::{self, Display, Formatter};
 
 use outrigger_net::{ReplicaKind, ShardConfig};
+use outrigger_replica::Role;
 use outrigger_replica::internals::Fitness;
 use outrigger_replica::internals::voters::RegisterValue;
-use outrigger_replica::{Role, StoreFault};
 use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 
+use super::condition::Condition;
 use super::formation::is_recorded;
 use super::status::{NodeRole, NodeStatus};
 use super::{NodeCore, Phase};
@@ -99,24 +100,22 @@ impl NodeCore {
 
     /// Returns the readiness that goes with the other fields of `status`.
     pub(super) fn readiness(&self, status: &NodeStatus) -> Readiness {
-        let is_corrupt = status.store_fault.as_ref().is_some_and(StoreFault::is_corruption);
+        let conditions = status.conditions();
+        let obstacle = conditions.iter().filter_map(Condition::unreadiness).min_by_key(|it| it.0);
 
         if self.phase.is_stopped() {
             Readiness::Stopped
-        } else if is_corrupt {
-            Readiness::Impaired
-        } else if status.waiting.is_some() {
-            Readiness::Waiting
-        } else if status.paused.is_some() || status.state_mismatch.is_some() {
-            Readiness::Impaired
-        } else if status.stale.is_some() {
-            Readiness::Stale
+        } else if let Some((_, readiness)) = obstacle {
+            readiness
         } else if !self.has_joined() {
             Readiness::Joining
         } else if status.role == NodeRole::Witness {
             Readiness::Ready
         } else {
-            self.replica_readiness()
+            match self.replica_readiness() {
+                Readiness::Ready if !self.is_schema_known() => Readiness::Joining,
+                readiness => readiness,
+            }
         }
     }
 

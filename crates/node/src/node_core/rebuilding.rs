@@ -17,7 +17,7 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use outrigger_net::RebuildRisk;
+use outrigger_net::{RebuildRisk, ShardConfig};
 use outrigger_replica::FailureCause;
 use outrigger_wal::Lsn;
 
@@ -64,6 +64,9 @@ pub(super) enum Cause {
     Damaged(Error),
     /// The state differs from a majority's at this LSN.
     Outvoted(Lsn),
+    /// The replica works, but its database was converted at another LSN than the primary's. It opens
+    /// again if the fetch fails.
+    Converted,
     /// The files are of another generation, and may need no more than a truncation.
     OtherGeneration,
 }
@@ -83,6 +86,13 @@ impl Rebuild {
             Cause::Outvoted(at) => Some(StateMismatch::FromMajority { at }),
             _ => None,
         }
+    }
+}
+
+impl Source {
+    pub(super) fn primary_of(config: &ShardConfig) -> Option<Self> {
+        let addresses = config.replica(config.primary)?.addresses.clone();
+        Some(Self { addresses, epoch: config.epoch.number })
     }
 }
 
@@ -120,7 +130,7 @@ impl NodeCore {
                 self.heal(Error::new(ErrorKind::CorruptState, text));
             }
             FailureCause::CorruptLog => self.heal(Error::new(ErrorKind::CorruptLog, text)),
-            FailureCause::Command { lsn } => self.fail(Failure::Command { lsn, message: text }),
+            FailureCause::Command { lsn } => self.on_command_failed(lsn, text),
             _ => self.fail(Failure::System(Error::new(ErrorKind::System, text))),
         }
     }
@@ -138,7 +148,7 @@ impl NodeCore {
             (None, Some(value)) if need.risk == RebuildRisk::None => &value.config,
             (None, _) => return,
         };
-        let Some(primary) = config.replica(config.primary) else { return };
+        let Some(source) = Source::primary_of(config) else { return };
 
         // Only the newest primary may demand a rebuild, because an earlier one may lack commits.
         let is_due = need.epoch == config.epoch && config.may_rebuild(self.options.instance);
@@ -146,7 +156,6 @@ impl NodeCore {
             return;
         }
 
-        let source = Source { addresses: primary.addresses.clone(), epoch: need.epoch.number };
         if need.risk == RebuildRisk::LosesCommits {
             let reason = need.reason.clone();
             self.fail(Failure::HasOnlyCopy { primary: source.to_string(), reason });
@@ -206,6 +215,7 @@ impl NodeCore {
     pub(super) fn on_fetched(&mut self, result: Result<(), Error>) {
         let Phase::Rebuilding(rebuild) = &mut self.phase else { return };
         rebuild.is_fetching = false;
+        self.fetch_progress = None;
         let Err(error) = result else {
             self.failed_fetch = None;
             self.next_rebuild = self.now;
@@ -309,7 +319,10 @@ impl NodeCore {
         self.show_rebuild();
 
         // A replica that is only behind opens again meanwhile, so that it can answer in elections.
-        if matches!(self.phase, Phase::Rebuilding(Rebuild { cause: Cause::Behind(_), .. })) {
+        if matches!(
+            self.phase,
+            Phase::Rebuilding(Rebuild { cause: Cause::Behind(_) | Cause::Converted, .. })
+        ) {
             self.open(Attempt::Later);
         } else {
             self.sleep(Task::Phase, pause);
@@ -348,6 +361,7 @@ impl NodeCore {
                 return self.show_rebuild();
             }
             Cause::Behind(need) => (need.risk == RebuildRisk::None, !need.is_store_corrupt),
+            Cause::Converted => (true, true),
             Cause::Damaged(_) | Cause::Outvoted(_) => (false, false),
         };
 
@@ -375,6 +389,10 @@ impl NodeCore {
 
         let reason = match cause {
             Cause::Behind(_) => format!("this node {activity}"),
+            Cause::Converted => format!(
+                "this node {activity}, because its own was converted to a new `STATE_VERSION` at \
+                 another point of the log"
+            ),
             Cause::OtherGeneration => {
                 "this node compares its log of an earlier generation with a primary's".to_owned()
             }

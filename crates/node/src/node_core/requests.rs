@@ -9,6 +9,7 @@ use super::member_change::Change;
 use super::switchover::{IncomingSwitchover, Urgency};
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 use super::{NodeCore, Phase};
+use crate::state_machine::CommandId;
 
 /// A request that has no response yet.
 #[derive(Debug)]
@@ -18,6 +19,7 @@ pub(super) enum Pending {
     Change(Change),
     TakeOver(IncomingSwitchover),
     ForcePrimary,
+    Promise(CommandId),
     Leave,
     Close,
 }
@@ -55,6 +57,7 @@ impl NodeCore {
             Request::Change(change) => self.begin_change(id, change),
             Request::TakeOver => self.begin_incoming_switchover(id),
             Request::ForcePrimary(request) => self.begin_forced_recovery(id, request),
+            Request::Skip(command) => self.begin_promise(id, *command),
             Request::Leave => {
                 self.requests.insert(id, Pending::Leave);
                 self.begin_outgoing_switchover(Urgency::MustLeave);
@@ -89,7 +92,8 @@ impl NodeCore {
             Some(Pending::Init { .. }) => self.poll_init(id),
             Some(Pending::Change(_)) => self.continue_change(id, answers),
             Some(Pending::TakeOver(_)) => self.continue_incoming_switchover(id),
-            Some(Pending::ForcePrimary | Pending::Leave | Pending::Close) | None => {}
+            Some(Pending::ForcePrimary | Pending::Promise(_) | Pending::Leave | Pending::Close)
+            | None => {}
         }
     }
 
@@ -100,6 +104,9 @@ impl NodeCore {
         }
         for id in self.request_ids(|request| matches!(request, Pending::TakeOver(_))) {
             self.poll_incoming_switchover(id);
+        }
+        for id in self.request_ids(|request| matches!(request, Pending::Promise(_))) {
+            self.poll_promise(id);
         }
     }
 

@@ -140,7 +140,14 @@ impl NodeCore {
     /// Returns how the state of the open replica differs from that of others.
     pub(super) fn state_mismatch(&self) -> Option<StateMismatch> {
         let differs_at = self.replica()?.differs_at;
-        match &self.open_replica.as_ref()?.hash_comparison {
+        let open = self.open_replica.as_ref()?;
+
+        // The primary's state is the one that counts, even before the next survey says so.
+        if let Some(at) = open.schema.differs_at.filter(|_| !self.is_primary()) {
+            return Some(StateMismatch::Converted { at });
+        }
+
+        match &open.hash_comparison {
             Some(HashComparison { own, verdict: Verdict::Outvoted, .. }) => {
                 Some(StateMismatch::FromMajority { at: own.at })
             }
@@ -156,7 +163,7 @@ impl NodeCore {
 
 /// Returns whether the other members can elect a primary. If they cannot, a replica has to go on
 /// with its wrong state, because nobody could supply another one.
-fn can_elect_without(config: &ShardConfig, me: InstanceId, nodes: &Survey) -> bool {
+pub(super) fn can_elect_without(config: &ShardConfig, me: InstanceId, nodes: &Survey) -> bool {
     let intact_others = config.members().filter(|member| {
         *member != me && nodes.values().any(|node| node.instance == member.0 && node.is_intact)
     });

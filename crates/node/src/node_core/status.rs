@@ -10,11 +10,13 @@ use std::time::Duration;
 use outrigger_net::ShardConfig;
 use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_replica::internals::voters::{Acceptor, RegisterValue};
-use outrigger_replica::{Role, StoreFault};
+use outrigger_replica::{Role, StoreError, StoreFault};
 use outrigger_wal::{ClusterId, Lsn};
 use serde::{Deserialize, Serialize};
 
-use super::conditions::{NotCompared, Staleness, StateMismatch, Waiting, WaitingFor};
+use super::conditions::{
+    ArchiveFault, NotCompared, PendingMigration, Staleness, StateMismatch, Waiting, WaitingFor,
+};
 use super::description::target;
 use super::failure::Failure;
 use super::formation::Membership;
@@ -22,12 +24,13 @@ use super::readiness::Readiness;
 use super::tasks::{Answers, PollPause, Task};
 use super::{NodeCore, Phase};
 use crate::error::Error;
+use crate::state_machine::{CopyProgress, FailedCommand};
 
 /// Differences between clocks up to this are not reported. Nothing is corrected, because a node
 /// cannot know whose clock is right.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// Status of a node.
+/// Status of a node. [`NodeStatus::conditions`] lists what is out of the ordinary in it.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct NodeStatus {
@@ -97,6 +100,36 @@ pub struct NodeStatus {
     pub stale: Option<Staleness>,
     /// Why this node has failed.
     pub failed: Option<Failure>,
+    /// The build and the versions of this node's program.
+    pub program: Program,
+    /// How many [migrations](crate::OnDiskStateMachine::migrations) this node has reached in the
+    /// log. `None` unless it has an open state on disk.
+    pub schema_version: Option<u32>,
+    /// Why a migration of this node's program has not run here yet.
+    pub pending_migration: Option<PendingMigration>,
+    /// Why a migration has failed. It was undone, and the group goes on with its schema.
+    pub migration_failure: Option<String>,
+    /// The step and the bytes of a copy of the state that this node makes or fetches.
+    pub copy: Option<CopyProgress>,
+    /// What is wrong with the group's archive.
+    pub archive_fault: Option<ArchiveFault>,
+    /// Why the node cannot reload its certificate files. It goes on with the previous ones.
+    pub certificate_fault: Option<String>,
+}
+
+/// The build and the versions of the program that embeds a node.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Program {
+    /// Its [`build`](crate::NodeConfig::build), if that is set. A [`MemberStatus`](crate::MemberStatus)
+    /// has the hash of the executable otherwise.
+    pub build: Option<String>,
+    /// Its [`command_version`](crate::NodeConfig::command_version).
+    pub command_version: u32,
+    /// The `STATE_VERSION` of its state machine.
+    pub state_version: u32,
+    /// The number of its migrations.
+    pub migrations: u32,
 }
 
 /// Role of a node in its group.
@@ -131,6 +164,9 @@ pub struct RoutingState {
     /// Whether the core has an open replica. This turns false before the replica has closed.
     pub is_open: bool,
     pub is_removed: bool,
+    /// Whether writes, and the first read after a start, have to wait for a migration.
+    pub awaits_migration: bool,
+    pub failed_command: Option<FailedCommand>,
 }
 
 impl RoutingState {
@@ -153,6 +189,8 @@ impl NodeCore {
             holds_data: self.holds_data(),
             is_open: self.open_replica.is_some(),
             is_removed: matches!(self.phase, Phase::Removed),
+            awaits_migration: self.awaits_migration(),
+            failed_command: self.failed_command().cloned(),
         }
     }
 
@@ -204,7 +242,10 @@ impl NodeCore {
             command_version: self.lowest_command_version(),
             paused: self.paused_job.as_ref().or_else(|| replica?.paused.as_ref()).cloned(),
             not_compared: self.not_compared(),
-            store_fault: replica.and_then(|replica| replica.store_fault.clone()),
+            // A command that is held back is what the node waits for, and no fault of its store.
+            store_fault: replica
+                .and_then(|replica| replica.store_fault.clone())
+                .filter(|fault| !matches!(fault.error, StoreError::Held { .. })),
             state_mismatch: match &self.phase {
                 Phase::Rebuilding(rebuild) => rebuild.state_mismatch(),
                 _ => self.state_mismatch(),
@@ -214,6 +255,15 @@ impl NodeCore {
                 Phase::Failed(failure) => Some(failure.clone()),
                 _ => self.status.failed.clone(),
             },
+            program: self.options.program.clone(),
+            schema_version: self.schema_version(),
+            pending_migration: self.pending_migration(),
+            migration_failure: self.shown_migration_failure(),
+            copy: self.fetch_progress.or_else(|| replica?.copy),
+            archive_fault: replica
+                .filter(|_| self.holds_data())
+                .and_then(|replica| replica.archive_fault.clone()),
+            certificate_fault: replica.and_then(|replica| replica.certificate_fault.clone()),
         };
 
         status.readiness = self.readiness(&status);
@@ -332,6 +382,10 @@ impl NodeCore {
 
     /// Returns the most important of the things that the node waits for.
     fn shown_waiting(&self) -> Option<Waiting> {
+        if let Some(waiting) = self.waiting_at_command() {
+            return Some(waiting);
+        }
+
         if let Some(reason) = self.open_replica.as_ref().and_then(|open| open.rollback.clone()) {
             return Some(Waiting { on: WaitingFor::Commits, reason });
         }
@@ -348,7 +402,8 @@ impl NodeCore {
             return Some(Waiting { on: WaitingFor::Commits, reason: reason.to_owned() });
         }
 
-        self.lasting_serving_blocker()
+        self.waiting_for_migration()
+            .or_else(|| self.lasting_serving_blocker())
             .or_else(|| self.lasting_corruption())
             .or_else(|| self.refused_promotion())
     }

@@ -35,6 +35,10 @@ pub(super) enum Task {
     ClientAddress,
     /// The collection of the other replicas' state hashes.
     Comparison,
+    /// The survey from which the schema's next step follows.
+    Schema,
+    /// The survey that shows whether a command is skipped.
+    FailedCommand,
     /// A switchover away from this node.
     OutgoingSwitchover,
     Request(RequestId),

@@ -68,7 +68,8 @@ impl Member {
             instance,
             replica_group: Some(random_values.group),
             terms: me.terms,
-            command_version: 0,
+            program: super::Program::default(),
+            skips: super::SkipRecord::default(),
             layout: None,
             waits_for_apply: false,
             init: false,
@@ -102,6 +103,11 @@ impl Member {
             time_ahead: Duration::ZERO,
             state_hash: None,
             differs_at: None,
+            schema: None,
+            failed_command: None,
+            copy: None,
+            archive_fault: None,
+            certificate_fault: None,
         };
 
         let core = NodeCore::new(

@@ -145,6 +145,12 @@ impl CommandAppender {
         Appended::Later(result)
     }
 
+    /// Appends the record of a migration, unless a large command is under way or the epoch is over.
+    pub(crate) fn append_migration(&self, epoch: Epoch, record: &[u8]) -> Option<PendingCommit> {
+        let queue = self.queue.read();
+        queue.is_none().then(|| self.append_batch(epoch, &[record]).ok())?
+    }
+
     /// Waits until no other large command is appended, and runs `work` on a thread for blocking
     /// work. If the future is dropped before that, `work` does not run.
     ///

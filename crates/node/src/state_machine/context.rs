@@ -28,6 +28,9 @@ pub struct ApplyContext {
     /// The primary's clock when it wrote the command, in whole microseconds, or the time of the
     /// previous command if that is later. So it never goes back, but it may stand still or jump.
     pub time: SystemTime,
+    /// How many of the [migrations](crate::OnDiskStateMachine::migrations) precede the command. It is
+    /// the same on every replica, and lower than your program's number until all nodes are upgraded.
+    pub schema_version: u32,
     /// Whether the command is an old one, of which `apply` should not notify its watchers.
     ///
     /// **This differs between replicas, so neither the state nor the reply may depend on it.**
@@ -60,7 +63,7 @@ impl ApplyContext {
     /// Creates a context for a test, of a command that is no replay.
     #[must_use]
     pub const fn new(lsn: Lsn, epoch: u64, time: SystemTime) -> Self {
-        Self { lsn, epoch, time, is_replay: false }
+        Self { lsn, epoch, time, schema_version: 0, is_replay: false }
     }
 
     /// Calls `apply` with this as the [current](Self::current) context.

@@ -14,6 +14,7 @@ use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 
 use super::maintenance::MaintenanceTracker;
+use super::skips::{CommandFilter, Describe};
 use crate::parts::{Logged, Reassembly};
 
 /// A store that takes the log as it is, with its large records in parts. A replica, a rebuild and a
@@ -29,16 +30,30 @@ pub(super) struct CommandStore {
     /// new memory takes longer than the copy.
     joined: Mutex<BytesMut>,
     large_command: MaintenanceTracker,
+    filter: Arc<CommandFilter>,
+    describe: Describe,
 }
 
 impl CommandStore {
-    pub(super) fn new(store: Arc<dyn StateStore>) -> Self {
+    pub(super) fn new(
+        store: Arc<dyn StateStore>,
+        filter: Arc<CommandFilter>,
+        describe: Describe,
+    ) -> Self {
         Self {
             parts: Reassembly::new(&*store),
             store,
             joined: Mutex::default(),
             large_command: MaintenanceTracker::default(),
+            filter,
+            describe,
         }
+    }
+
+    fn apply_whole(&self, records: &[Record]) -> Result<(), StoreError> {
+        self.filter.apply(records, self.describe, |records| {
+            if records.is_empty() { Ok(()) } else { self.store.apply(records) }
+        })
     }
 
     fn apply_joined(&self, complete: Vec<Logged>) -> Result<(), StoreError> {
@@ -47,7 +62,7 @@ impl CommandStore {
         let records: Vec<_> = complete.into_iter().map(|it| it.join_in(&mut joined)).collect();
         drop(joined);
 
-        if records.is_empty() { Ok(()) } else { self.store.apply(&records) }
+        self.apply_whole(&records)
     }
 }
 
@@ -55,7 +70,7 @@ impl StateStore for CommandStore {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         if self.parts.can_bypass(run) {
             *self.joined.lock() = BytesMut::new();
-            return self.store.apply(run);
+            return self.apply_whole(run);
         }
 
         self.parts.apply(&*self.store, run, |complete| {
@@ -103,6 +118,10 @@ impl StateStore for CommandStore {
 
     fn is_busy(&self) -> bool {
         self.large_command.is_running() || self.store.is_busy()
+    }
+
+    fn cancel_copies(&self) {
+        self.store.cancel_copies();
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {

@@ -45,7 +45,7 @@ fn record_of<S: ReplicatedState>(command: &S::Command) -> Vec<u8> {
 
 fn drive<S: ReplicatedState>(store: S::Store) -> (Arc<S::Store>, Arc<dyn DrivenStore>) {
     let store = Arc::new(store);
-    (Arc::clone(&store), S::driven(store))
+    (Arc::clone(&store), S::driven(store, Arc::default()))
 }
 
 fn check_crashes<S: ReplicatedState>(

@@ -3,13 +3,14 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::internals::is_safe_name;
 use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
 use outrigger_wal::internals::disk::{create_private, is_volume_entry, make_dir, remove_all};
 use outrigger_wal::{DiskError, Lsn};
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// The node's own names in the directory of a state.
 const OWN_NAMES: [&str; 6] = [
@@ -89,10 +90,17 @@ impl SnapshotDir {
         Ok(path)
     }
 
-    pub(super) fn into_files(self, at: Lsn) -> Result<Snapshot, StoreError> {
+    /// Returns the snapshot of all files in this directory, unless `is_wanted` ends their hashing.
+    pub(super) fn into_hashed_files(
+        self,
+        at: Lsn,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<Snapshot, StoreError> {
         let file = |name: PathBuf| match name.to_str().filter(|name| is_safe_name(name)) {
             Some(name) => {
-                let source = FileSource::OnDisk { path: self.0.join(name), hash: None };
+                let path = self.0.join(name);
+                let hash = Some(hash_file(&path, &is_wanted)?);
+                let source = FileSource::OnDisk { path, hash };
                 Ok(StoreFile { name: name.to_owned(), source })
             }
             None => Err(StoreError::other(format_args!(
@@ -116,6 +124,46 @@ impl Drop for SnapshotDir {
         if fs::remove_dir_all(&self.0).is_err() {
             fs::rename(&self.0, self.0.with_extension(DROPPED)).ok();
         }
+    }
+}
+
+fn hash_file(path: &Path, is_wanted: impl Fn() -> bool) -> Result<u128, StoreError> {
+    let file = File::open(path).map_err(cannot("read", path))?;
+    let mut reader = BufReader::with_capacity(256 << 10, file);
+    let mut hasher = Xxh3Default::new();
+
+    while is_wanted() {
+        let bytes = reader.fill_buf().map_err(cannot("read", path))?.len();
+        if bytes == 0 {
+            return Ok(hasher.digest128());
+        }
+        hasher.update(reader.buffer());
+        reader.consume(bytes);
+    }
+    Err(StoreError::Cancelled)
+}
+
+/// Refuses the imported files in `dir` if a store would not find its data among them, and so would
+/// begin empty. `create` makes an empty store in a directory, which shows what names it uses.
+pub(crate) fn check_import(
+    dir: &Path,
+    create: impl FnOnce(&Path) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let empty = SnapshotDir::create(dir)?;
+    create(empty.path())?;
+    let expected = Listing::of(empty.path())?.files;
+    drop(empty);
+    SnapshotDir::remove_abandoned(dir)?;
+
+    // A store that creates its files only later gives no clue.
+    let has_data = |name: &PathBuf| dir.join(name).metadata().is_ok_and(|file| file.len() > 0);
+    match expected.first() {
+        Some(name) if !expected.iter().any(has_data) => Err(StoreError::other(format_args!(
+            "it has no data in {}, so the group would begin empty; give the directory that holds \
+             this file",
+            name.display()
+        ))),
+        _ => Ok(()),
     }
 }
 

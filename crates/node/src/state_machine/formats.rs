@@ -15,13 +15,16 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::codec::{CommandCodec, CommandEncoding};
 use super::context::ReplayEnd;
-use super::entry::{self, Head};
+use super::entry::{self, Head, MigrationRecord};
 use super::external::backlog::{read_frame, write_frame};
 use super::external::snapshot::Manifest;
 use super::history::History;
 use super::in_memory::State;
 use super::layout::{self, CommandLayout};
-use super::on_disk::{MARK, NodeEntries, applied_mark, history_of, mark_of};
+use super::on_disk::NodeEntries;
+use super::on_disk::entries::{
+    CONVERSION, MARK, SCHEMA, Schema, applied_mark, conversion_of, history_of, mark_of,
+};
 use super::snapshot_file::SnapshotFile;
 
 /// Stands for the state of an embedder, and for a command.
@@ -53,6 +56,8 @@ pub fn snapshots() -> Vec<Format> {
         .in_slot(),
         // The mark is the first entry, and has the version after its text.
         Format::by_contents("node_entries", write_entries, read_entries).version(Version::At(23)),
+        Format::by_contents("schema_entries", write_schema_entries, read_schema_entries)
+            .version(Version::Elsewhere),
     ]
 }
 
@@ -75,6 +80,16 @@ pub(crate) fn cbor_command_record() -> Format {
         |record| write_command(&CBOR, record),
         |body| Ok(entry::decode(&CBOR, &record(body.clone()))?),
     )
+}
+
+pub(crate) fn migration_record() -> Format {
+    Format::exact(
+        "migration",
+        samples::<MigrationRecord>,
+        |record| Ok(record.encode()?.into()),
+        |body| Ok(MigrationRecord::decode(body).ok_or("it is no migration")?),
+    )
+    .version(Version::Elsewhere)
 }
 
 fn write_command(
@@ -142,4 +157,21 @@ fn read_entries(entries: &Bytes) -> Outcome<Bytes> {
     let entries: NodeEntries = postcard::from_bytes(entries)?;
     let mark = mark_of(&entries, Path::new("store"), 0)?.ok_or("it has no mark")?;
     Ok(postcard::to_vec(&(mark.applied, history_of(&entries)?))?.into())
+}
+
+fn write_schema_entries() -> Outcome<Bytes> {
+    encode_schema_entries(Schema { version: 3, done: 2 }, Lsn(4096))
+}
+
+fn read_schema_entries(bytes: &Bytes) -> Outcome<Bytes> {
+    let entries: NodeEntries = postcard::from_bytes(bytes)?;
+    encode_schema_entries(Schema::of(&entries)?, conversion_of(&entries)?.unwrap_or_default())
+}
+
+fn encode_schema_entries(schema: Schema, converted_at: Lsn) -> Outcome<Bytes> {
+    let entries = NodeEntries::from([
+        (SCHEMA.to_vec(), schema.encode()),
+        (CONVERSION.to_vec(), converted_at.0.to_be_bytes().to_vec()),
+    ]);
+    Ok(postcard::to_vec(&entries)?.into())
 }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::{CommandCodec, CommandEncoding};
 use super::context::{ApplyContext, ReplayEnd};
-use super::entry::{self, Head};
+use super::entry::{self, Head, Stamp};
 use super::replies::WriteReply;
 use crate::sessions::{SessionLimits, Sessions};
 
@@ -74,7 +74,7 @@ impl History {
     ) -> Result<(Head, WriteReply<R>), StoreError> {
         let (mut head, command) = entry::decode(codec, record)?;
         self.encoding = Some(codec.encoding);
-        self.micros = self.micros.max(head.stamp.micros);
+        let context = self.context_of(record, head.stamp, replay_end);
         head.stamp.micros = self.micros;
 
         if let Some(reply) =
@@ -90,15 +90,30 @@ impl History {
             return Ok((head, reply));
         }
 
-        let time = SystemTime::UNIX_EPOCH + Duration::from_micros(self.micros);
-        let is_replay = replay_end.covers(record.end);
-        let context = ApplyContext { lsn: record.end, epoch: head.stamp.epoch, time, is_replay };
-        let reply = entry::catch_panic(record, || context.scope(|| apply(command)))??;
+        let reply = entry::attribute_failure(record, || context.scope(|| apply(command)))?;
         if let Some(name) = head.name {
             let encoded = entry::encode_reply(codec, record, &reply)?;
             self.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
         }
         Ok((head, WriteReply::Reply(reply)))
+    }
+
+    /// Moves the time on to that of a record, and returns the context in which it is applied.
+    pub(super) fn context_of(
+        &mut self,
+        record: &Record,
+        stamp: Stamp,
+        replay_end: &ReplayEnd,
+    ) -> ApplyContext {
+        self.micros = self.micros.max(stamp.micros);
+        let time = SystemTime::UNIX_EPOCH + Duration::from_micros(self.micros);
+        let is_replay = replay_end.covers(record.end);
+        ApplyContext { is_replay, ..ApplyContext::new(record.end, stamp.epoch, time) }
+    }
+
+    /// Returns whether any command or migration was applied.
+    pub(super) const fn has_begun(&self) -> bool {
+        self.encoding.is_some() || self.micros > 0
     }
 
     /// Returns whether the applied record that ends here was skipped; `None` if that is forgotten.

@@ -114,6 +114,12 @@ impl<S: StateMachine> MachineStore<S> {
         Ok(look(&machine))
     }
 
+    /// Changes the state behind the log's back.
+    #[cfg(test)]
+    pub(crate) fn tamper(&self, change: impl FnOnce(&mut S)) {
+        change(&mut self.live.write().value.machine.write());
+    }
+
     pub(super) fn attach_log(&self, replica: &Replica) {
         self.kind.copies.log.get_or_init(|| CommandLog(replica.downgrade()));
     }

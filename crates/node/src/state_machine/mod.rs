@@ -34,11 +34,12 @@ pub mod large_map;
 mod layout;
 mod lost_fields;
 mod maintenance;
-mod on_disk;
+pub(crate) mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
 mod replayed_copy;
 mod replies;
+mod skips;
 mod snapshot_file;
 #[cfg(test)]
 mod snapshot_tests;
@@ -67,13 +68,17 @@ pub use external::{External, ExternalStateMachine, InMemorySnapshot};
 #[cfg(feature = "conformance")]
 pub(crate) use file_snapshot::Listing;
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
-pub(crate) use file_snapshot::copy_files;
+pub(crate) use file_snapshot::{check_import, copy_files};
 pub(crate) use in_memory::MachineStore;
 pub use layout::CommandLayout;
 pub(crate) use layout::{LayoutMismatch, forget_layouts};
-pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
+pub use on_disk::{
+    CopyProgress, CopyStep, Migration, Migrator, NodeEntries, OnDisk, OnDiskStateMachine,
+    OnDiskStore, SchemaView,
+};
 pub(crate) use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
+pub use skips::{CommandFilter, CommandId, FailedCommand};
 
 /// A state in memory that changes only by commands.
 ///
@@ -138,7 +143,7 @@ pub trait StateMachine:
 /// A state that a node replicates: a [`StateMachine`], an [`OnDiskStateMachine`] as [`OnDisk`], an
 /// [`ExternalStateMachine`] as [`External`], or any [`StateStore`] as an [`Engine`](crate::Engine).
 /// Embedders do not implement it.
-pub trait ReplicatedState: 'static {
+pub trait ReplicatedState: Sized + 'static {
     /// A change.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command.
@@ -158,6 +163,10 @@ pub trait ReplicatedState: 'static {
     /// Whether the log holds commands, and not the redo of an engine.
     #[doc(hidden)]
     const HAS_COMMANDS: bool = true;
+
+    /// The `STATE_VERSION` of a state machine.
+    #[doc(hidden)]
+    const VERSION_OF_STATE: u32 = 0;
 
     /// Whether commands may be applied on a writer's thread.
     #[doc(hidden)]
@@ -203,8 +212,27 @@ pub trait ReplicatedState: 'static {
     /// Returns the store to which the log must be applied. It passes only whole records on to
     /// `store`, and holds the parts of an incomplete one, so each open store needs just one.
     #[doc(hidden)]
-    fn driven(store: Arc<Self::Store>) -> Arc<dyn DrivenStore> {
-        Arc::new(driven::CommandStore::new(store))
+    fn driven(store: Arc<Self::Store>, filter: Arc<CommandFilter>) -> Arc<dyn DrivenStore> {
+        Arc::new(driven::CommandStore::new(store, filter, entry::describe::<Self>))
+    }
+
+    /// Returns the number of migrations that the program has.
+    #[doc(hidden)]
+    #[must_use]
+    fn migration_count() -> u32 {
+        0
+    }
+
+    /// Returns the store, if it has a schema that a node looks after.
+    #[doc(hidden)]
+    fn migrator(_: &Self::Store) -> Option<&dyn Migrator> {
+        None
+    }
+
+    /// Returns how far a copy has come that the store is making of itself.
+    #[doc(hidden)]
+    fn copy_progress(_: &Self::Store) -> Option<CopyProgress> {
+        None
     }
 
     /// Lets the store read the log of the replica that drives it.
@@ -268,6 +296,7 @@ impl<S: StateMachine> ReplicatedState for S {
     type Store = MachineStore<S>;
     type Reader = ();
 
+    const VERSION_OF_STATE: u32 = S::STATE_VERSION;
     const MAY_APPLY_INLINE: bool = S::APPLIES_INLINE;
     const CODEC: CommandCodec<S::Command, S::Reply> = CommandCodec::new(S::ENCODING);
 
@@ -316,6 +345,7 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type Store = OnDiskStore<M>;
     type Reader = ();
 
+    const VERSION_OF_STATE: u32 = M::STATE_VERSION;
     const MAY_APPLY_INLINE: bool = M::APPLIES_INLINE;
     const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
 
@@ -325,6 +355,18 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
 
     fn import(from: &Path, dir: &Path, at: Lsn, options: &M::Options) -> Result<(), StoreError> {
         OnDiskStore::<M>::import(from, dir, at, options)
+    }
+
+    fn migration_count() -> u32 {
+        M::migrations().len().try_into().unwrap_or(u32::MAX)
+    }
+
+    fn migrator(store: &OnDiskStore<M>) -> Option<&dyn Migrator> {
+        Some(store)
+    }
+
+    fn copy_progress(store: &OnDiskStore<M>) -> Option<CopyProgress> {
+        store.copy_progress()
     }
 
     fn keep_locked(store: &mut OnDiskStore<M>, lock: Arc<DirLock>) {

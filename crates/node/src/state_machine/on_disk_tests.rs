@@ -16,6 +16,8 @@ use super::{NodeEntries, OnDiskStateMachine, OnDiskStore, WriteName, WriteReply}
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("accounts");
 const NODE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("node");
 
+const REFUSED_BALANCE: u64 = 666_666;
+
 pub(crate) struct Accounts(Database);
 
 #[derive(Serialize, Deserialize)]
@@ -86,6 +88,10 @@ impl OnDiskStateMachine for Accounts {
         let inserted = table.insert(&*account_key(account), &amount.to_be_bytes()[..]);
         inserted.map_err(StoreError::other)?;
         Ok(amount)
+    }
+
+    fn is_refusal(balance: &u64) -> bool {
+        *balance == REFUSED_BALANCE
     }
 
     fn set_node_entry(
@@ -239,6 +245,7 @@ fn a_failed_command_changes_nothing_and_ends_the_store() {
     let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
     write(&store, 10, None, &Command::Set(1, 1)).unwrap();
     let error = write(&store, 20, None, &Command::Fail).unwrap_err();
+    assert_eq!(error, StoreError::Command { lsn: Lsn(20), cause: "a defect".to_owned() });
     assert_eq!(write(&store, 30, None, &Command::Set(1, 2)), Err(error));
     assert!(store.checkpoint().is_err());
     assert_eq!(store.machine().balance(1), 1);
@@ -267,4 +274,46 @@ fn a_full_disk_undoes_the_whole_run_and_its_named_writes() {
 
     store.apply(&[add]).unwrap();
     assert_eq!(store.machine().balance(1), 5);
+}
+
+#[test]
+fn a_refusal_undoes_only_its_own_command_and_is_remembered() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
+
+    // Each pair is an amount, and the reply to adding it.
+    let run = [(1, 1), (2, 3), (666_663, REFUSED_BALANCE), (666_663, REFUSED_BALANCE), (4, 7)];
+    let name = |sequence| Some(WriteName { session: 7, sequence });
+    let (tickets, records): (Vec<_>, Vec<_>) = (1..)
+        .zip(run)
+        .map(|(at, (amount, _))| {
+            let command = encoded(&Command::Add(1, amount));
+            let (ticket, body) =
+                store.replies.prepare::<Command>(name(at), Stamp::default(), &command).unwrap();
+            (
+                ticket,
+                Record {
+                    lsn: Lsn(at),
+                    end: Lsn(at + 1),
+                    flag: RecordFlag::Record,
+                    body: body.into(),
+                },
+            )
+        })
+        .unzip();
+    store.apply(&records).unwrap();
+
+    for (ticket, (_, reply)) in tickets.into_iter().zip(run) {
+        assert_eq!(ticket.take(), Some(WriteReply::Reply(reply)));
+    }
+    assert_eq!(store.machine().balance(1), 7);
+
+    store.checkpoint().unwrap();
+    drop(store);
+    let store = OnDiskStore::<Accounts>::open(dir.path(), &Arc::default()).unwrap();
+    let repeated = write(&store, 10, name(3), &Command::Add(1, 666_663));
+    assert_eq!(
+        (repeated, store.machine().balance(1)),
+        (Ok(Some(WriteReply::Reply(REFUSED_BALANCE))), 7)
+    );
 }

@@ -119,6 +119,20 @@ impl<R> Replies<R> {
         Ok((ticket, record))
     }
 
+    /// Encodes the record of a command for a conformance test, and keeps a place for its reply.
+    #[cfg(feature = "conformance")]
+    pub(crate) fn record_of<C>(
+        &self,
+        codec: &super::CommandCodec<C, R>,
+        stamp: Stamp,
+        command: &C,
+    ) -> Result<(ReplyTicket<R>, Vec<u8>), super::codec::MessageError> {
+        let ticket = self.reserve(None);
+        let command = codec.command.encode(command)?;
+        let record = super::entry::encode(codec.encoding, &ticket.head(None, stamp), &command)?;
+        Ok((ticket, record))
+    }
+
     /// Returns the time of the command that got the latest reply, without waiting for `apply`.
     pub(crate) fn latest_time(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_micros(self.latest_micros.load(Ordering::Relaxed))

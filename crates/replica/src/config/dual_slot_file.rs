@@ -44,6 +44,8 @@ pub enum FileKind {
     Voter,
     /// The generation state of a node of a group.
     GenerationState,
+    /// The commands that a node of a group skips.
+    Skips,
 }
 
 impl FileKind {
@@ -59,6 +61,7 @@ impl FileKind {
             Self::Agent => *b"\x89ORA\r\n\x1a\n",
             Self::Voter => *b"\x89ORV\r\n\x1a\n",
             Self::GenerationState => *b"\x89ORN\r\n\x1a\n",
+            Self::Skips => *b"\x89ORX\r\n\x1a\n",
         };
         SlotFormat { magic, version: 2 }
     }

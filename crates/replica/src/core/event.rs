@@ -100,8 +100,8 @@ pub enum Input {
     StoreFailed(String),
     /// The store was found to be corrupt for this reason, or is sound again.
     StoreCorruption(Option<String>),
-    /// Whether the store is [busy](crate::store::StateStore::is_busy).
-    StoreBusy(bool),
+    /// What may keep the store from applying records.
+    StoreLoad(super::StoreLoad),
     /// The log was truncated and opened again, in response to [`Action::TruncateLog`].
     LogTruncated(Box<Result<RecoveredLog, Error>>),
     /// Shut down in order: step down, write pending data, and persist the final state.

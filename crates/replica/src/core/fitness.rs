@@ -85,6 +85,19 @@ pub enum HostFault {
     Unreachable,
 }
 
+/// Work of a store that may keep it from applying records.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum StoreLoad {
+    /// It has none.
+    #[default]
+    Idle,
+    /// It takes a snapshot, or applies a large record.
+    Busy,
+    /// It changes its schema. That can take hours, and the replicas differ in speed by any amount,
+    /// so no limit would tell a slow store from one that hangs.
+    Migrating,
+}
+
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Stalls {
     disk: Stall,
@@ -117,6 +130,11 @@ impl Stall {
 }
 
 impl ReplicaCore {
+    /// Only the replica of a group watches itself, because it has no coordinator.
+    pub(crate) const fn is_in_group(&self) -> bool {
+        self.options.step_down_after.is_some()
+    }
+
     /// Returns what this replica does as primary.
     #[must_use]
     pub fn fitness(&self) -> Fitness {
@@ -192,6 +210,7 @@ impl ReplicaCore {
         let connections = peers.successors(config).filter_map(Peer::connection);
         let best_applied = connections.map(ConnectedPeer::applied).max().unwrap_or_default();
         let is_store_behind = !self.options.store_runs_ahead
+            && self.store_load != StoreLoad::Migrating
             && self.serving_epoch().is_some()
             && applied < best_applied.min(self.commit);
         let could_mirror_serve_sooner = self.phase.primary().is_some_and(|primary| {
@@ -225,7 +244,7 @@ impl ReplicaCore {
             return Some("its store is not ready, and that of a mirror is");
         }
 
-        let is_store_stuck = is_store_behind && !self.is_store_busy;
+        let is_store_stuck = is_store_behind && self.store_load == StoreLoad::Idle;
         if stalls.store.measure(now, applied, is_store_stuck) >= limit
             || stalls.busy_store.measure(now, applied, is_store_behind) / BUSY_FACTOR >= limit
         {

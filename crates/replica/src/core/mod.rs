@@ -96,7 +96,7 @@ pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use corrupt_store::OldStore;
 pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
-pub use fitness::{Fitness, HostFault, ServingBlocker};
+pub use fitness::{Fitness, HostFault, ServingBlocker, StoreLoad};
 pub(crate) use levels::Levels;
 pub use levels::SyncLevel;
 pub use mirror::BaseBackupNeed;
@@ -190,7 +190,7 @@ pub struct ReplicaCore {
     store_corruption: Option<String>,
     base_backup_need: Option<BaseBackupNeed>,
     host_fault: Option<HostFault>,
-    is_store_busy: bool,
+    store_load: StoreLoad,
     stalls: Stalls,
     /// The last epoch in which this replica stepped down because it could not work.
     unfit_epoch: Option<Epoch>,
@@ -282,7 +282,7 @@ impl ReplicaCore {
             store_corruption: None,
             base_backup_need: None,
             host_fault: None,
-            is_store_busy: false,
+            store_load: StoreLoad::Idle,
             stalls: Stalls::default(),
             unfit_epoch: None,
             failed_elections: 0,
@@ -350,7 +350,7 @@ impl ReplicaCore {
             }
             Input::MirrorDiskFailed(mirror) => self.on_mirror_disk_failed(mirror, out),
             Input::HostFault(fault) => self.host_fault = fault,
-            Input::StoreBusy(is_busy) => self.is_store_busy = is_busy,
+            Input::StoreLoad(load) => self.store_load = load,
             Input::AbandonEpoch(epoch) => self.abandon_epoch(epoch, out),
             Input::QuorumLost(epoch) => self.on_quorum_lost(epoch, out),
             Input::Applied(to) => self.apply_queue.on_applied(to),

@@ -81,8 +81,7 @@ pub enum ReplicaError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// A read did not reach the requested state in time.
-    #[error("the requested state was not applied here within {} ms; wait longer, or read from \
-             the primary", waited.as_millis())]
+    #[error("the requested state was not applied here within {} ms",  waited.as_millis())]
     Timeout {
         /// The time that the read waited.
         waited: std::time::Duration,

@@ -685,10 +685,10 @@ impl Replica {
         self.shared.push(Input::HostFault(fault));
     }
 
-    /// Tells the replica whether its store [is busy](StateStore::is_busy).
+    /// Tells the replica what may keep its store from applying records.
     #[doc(hidden)]
-    pub fn set_store_busy(&self, is_busy: bool) {
-        self.shared.push(Input::StoreBusy(is_busy));
+    pub fn set_store_load(&self, load: crate::core::StoreLoad) {
+        self.shared.push(Input::StoreLoad(load));
     }
 
     /// Counts bytes that were sent to a replica outside its stream, for [`Join::wire_bytes`].

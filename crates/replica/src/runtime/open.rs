@@ -237,8 +237,10 @@ pub(super) fn open(
         shortage: None,
     })?;
     tracing::info!(
-        shard = %identity.shard, instance = %identity.instance, end = %recovered.end,
-        applied = %applied, torn = recovered.torn_tail.is_some(), method = %disk.method(), "opened"
+        shard = options.core.step_down_after.is_none().then(|| tracing::field::display(identity.shard)),
+        instance = %identity.instance, end = %recovered.end,
+        applied = %applied, torn = recovered.torn_tail.is_some(), method = %disk.method(),
+        "opened"
     );
     let schedule = CheckpointSchedule::new(options.checkpoint_bytes, &options.core);
     let mut core = ReplicaCore::new(

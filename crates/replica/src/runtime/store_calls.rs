@@ -206,7 +206,7 @@ impl StoreCalls {
 
 const fn is_fatal(call: StoreCall, error: &StoreError) -> bool {
     match call {
-        StoreCall::Apply => error.shortage().is_none(),
+        StoreCall::Apply => !error.is_temporary(),
         StoreCall::Checkpoint => {
             error.shortage().is_none() && !matches!(error, StoreError::UnreadableSnapshot { .. })
         }

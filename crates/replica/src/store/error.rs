@@ -131,7 +131,7 @@ pub enum StoreError {
         /// The message of its error or panic.
         cause: String,
     },
-    /// A command cannot be decoded, or applying it has panicked. It will do so again after a restart.
+    /// A command cannot be decoded, or applying it has failed or panicked.
     #[error("cannot apply the record at LSN {lsn}: {cause}")]
     Command {
         /// Start of the command's record.
@@ -162,6 +162,13 @@ pub enum StoreError {
         place: String,
         /// What is known about its format.
         what: String,
+    },
+    /// The node holds back a command that has failed before. Nothing of the run was applied, and the
+    /// call is repeated.
+    #[error("it has stopped before the failing command at LSN {lsn}")]
+    Held {
+        /// Start of the command's record.
+        lsn: Lsn,
     },
 }
 
@@ -227,6 +234,11 @@ impl StoreError {
     #[must_use]
     pub const fn is_invalid_run(&self) -> bool {
         matches!(self, Self::InvalidRun { .. })
+    }
+
+    /// Returns whether a replica repeats the call of `apply` that has ended with this error.
+    pub(crate) const fn is_temporary(&self) -> bool {
+        self.shortage().is_some() || matches!(self, Self::Held { .. })
     }
 
     /// Returns what the operating system lacked, if that was the cause. The store is intact then,

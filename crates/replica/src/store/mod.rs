@@ -156,6 +156,11 @@ pub trait StateStore: Send + Sync {
         false
     }
 
+    /// Tells the store that its replica is closing, so that [`snapshot`](Self::snapshot) and
+    /// [`verify`](Self::verify) may end with [`StoreError::Cancelled`] from now on.
+    #[doc(hidden)]
+    fn cancel_copies(&self) {}
+
     /// Returns the LSN of the latest durable checkpoint, where replay starts after a crash.
     fn checkpointed(&self) -> Lsn;
 
@@ -175,7 +180,7 @@ pub trait StateStore: Send + Sync {
     /// each chunk of at most 1 MiB, with its length in bytes. The check ends early if that returns
     /// `false`. The default checks nothing.
     ///
-    /// This is also called before any replay, so it must accept whatever the replay will repair in a
+    /// This may be called before or during a replay, so it must accept whatever the replay will repair in a
     /// fuzzy checkpoint.
     ///
     /// # Errors

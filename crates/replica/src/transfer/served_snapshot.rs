@@ -2,7 +2,11 @@
 //!
 //! Each request specifies its own file and offset, so the client can pipeline and retry requests.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use outrigger_wal::Lsn;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunk::{ChunkRange, ChunkReader, ListedFile, MAX_CHUNK_BYTES};
@@ -13,7 +17,7 @@ use crate::store::{CORRUPTION_MARKER, StoreError};
 const FILES_PER_RESPONSE: usize = 1024;
 
 pub(super) struct ServedSnapshot {
-    snapshot: Snapshot,
+    snapshot: Arc<Mutex<Snapshot>>,
     sources: Vec<StoreFile>,
     pub(super) files: Vec<ListedFile>,
     reader: ChunkReader,
@@ -31,7 +35,22 @@ impl ServedSnapshot {
         }
 
         let files = sources.iter().map(describe).collect::<Result<_, _>>()?;
+        let snapshot = Arc::new(Mutex::new(snapshot));
         Ok(Self { snapshot, sources, files, reader: ChunkReader::default() })
+    }
+
+    /// Returns the same files for another client, which reads them at its own pace.
+    pub(super) fn share(&self) -> Self {
+        Self {
+            snapshot: Arc::clone(&self.snapshot),
+            sources: self.sources.clone(),
+            files: self.files.clone(),
+            reader: ChunkReader::default(),
+        }
+    }
+
+    pub(super) fn at(&self) -> Lsn {
+        self.snapshot.lock().at()
     }
 
     pub(super) fn read(&mut self, range: ChunkRange) -> Result<Bytes, StoreError> {
@@ -60,7 +79,7 @@ impl ServedSnapshot {
     }
 
     pub(super) fn is_revoked(&self) -> bool {
-        self.snapshot.is_revoked()
+        self.snapshot.lock().is_revoked()
     }
 
     pub(super) fn total_bytes(&self) -> u64 {

@@ -4,6 +4,9 @@
 //! retention starts before the snapshot is taken, and lasts until the session ends. The number of
 //! sessions is limited, and each keeps only its list of files in memory.
 //!
+//! A snapshot may be a copy of a whole database, so sessions share one. A session also keeps its
+//! snapshot if the base backup is refused at the last moment, because the client will ask again.
+//!
 //! A session never expires while its connection is open, because copying or verifying a large state
 //! can take arbitrarily long. The connection's keepalives detect a dead client.
 
@@ -26,6 +29,8 @@ use crate::store::StoreError;
 
 /// Snapshots for base backups at the same time. Further replicas have to wait.
 const MAX_BACKUPS: usize = 2;
+/// How often one replica gets the same snapshot. It may be asking again because it cannot use it.
+const MAX_OPENINGS: u8 = 2;
 /// How long a snapshot outlives its connection, so that the client can continue on another one.
 const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// How long the log is retained for a replica that has its base backup and has disconnected.
@@ -53,6 +58,8 @@ struct Session {
     snapshot: Option<ServedSnapshot>,
     /// Whether the snapshot has the marker of a corrupt store.
     is_marked: bool,
+    /// How often the target was given this snapshot.
+    openings: u8,
     client: Client,
 }
 
@@ -247,20 +254,39 @@ impl TransferServer {
         }
 
         // A new base backup replaces an earlier one of the same instance.
-        self.sessions.retain(|_, session| session.target != params.target);
-        let opened = self.start_backup(connection, source, params);
-        if opened.is_err() {
-            source.retain_log(params.target, None);
-        }
-        opened
+        let target = params.target;
+        let earlier = self.sessions.extract_if(.., |_, session| session.target == target).next();
+        let mut session = earlier
+            .map(|(_, session)| session)
+            .filter(|session| session.snapshot.is_some() && session.openings < MAX_OPENINGS);
+
+        let opened = self.start_backup(connection, source, params, &mut session);
+        let will_be_used = match &opened {
+            Ok(_) => true,
+            Err(refusal) => matches!(refusal, TransferResponse::Refused { retryable: true, .. }),
+        };
+        let Some(mut session) = session.filter(|_| will_be_used) else {
+            source.retain_log(target, None);
+            return opened.map(|info| TransferResponse::BackupOpened(Box::new(info)));
+        };
+
+        self.next_session = self.next_session.wrapping_add(1);
+        session.openings += u8::from(opened.is_ok());
+        session.client = Client::Connected(connection);
+        self.sessions.insert(self.next_session, session);
+
+        let info = SessionInfo { session: self.next_session, ..opened? };
+        Ok(TransferResponse::BackupOpened(Box::new(info)))
     }
 
+    /// Leaves a session with a snapshot in `session`, which may hold an earlier one of the target.
     fn start_backup(
-        &mut self,
+        &self,
         connection: ConnectionId,
         source: &mut dyn TransferSource,
         params: &OpenParams,
-    ) -> Answer {
+        session: &mut Option<Session>,
+    ) -> Answer<SessionInfo> {
         let target = params.target;
         let segment_bytes = self.identity.segment_bytes;
         grant(source, target)?;
@@ -275,7 +301,6 @@ impl TransferServer {
                  or move this replica's directory away to copy the corrupt store"
             )));
         }
-        let is_marked = corruption.is_some();
 
         let backups = self.sessions.values().filter(|session| session.snapshot.is_some());
         if backups.count() >= MAX_BACKUPS {
@@ -287,17 +312,24 @@ impl TransferServer {
         // ORDER: the whole log is retained before the snapshot is taken, so that no part that
         // belongs to it is recycled meanwhile.
         let start = source.retain_log(target, Some(Lsn::ZERO));
-        if log_start(source.store().checkpointed(), segment_bytes) < start {
-            // The snapshot may be this checkpoint, and on an idle replica no other would follow.
-            source.checkpoint().map_err(TransferResponse::retry_later)?;
-        }
+        let is_marked = corruption.is_some();
+        let reuse = |other: &Session| {
+            let snapshot = other.snapshot.as_ref().filter(|_| other.is_marked == is_marked)?;
+            (log_start(snapshot.at(), segment_bytes) >= start).then(|| snapshot.share())
+        };
 
-        let snapshot = source.snapshot().map_err(|error| {
-            refusal(&error, format_args!("its store cannot supply a snapshot: {error}"))
-        })?;
+        let own = session.take().and_then(|own| Some((reuse(&own)?, own.openings)));
+        let reused = own.or_else(|| Some((self.sessions.values().rev().find_map(reuse)?, 0)));
+        let (snapshot, openings) = match reused {
+            Some(reused) => reused,
+            None => (self.take_snapshot(source, start, corruption)?, 0),
+        };
+
         let at = snapshot.at();
-        let snapshot =
-            ServedSnapshot::new(snapshot, corruption).map_err(TransferResponse::refused)?;
+        let file_count = snapshot.files.len();
+        let state_bytes = snapshot.total_bytes();
+        let client = Client::Connected(connection);
+        *session = Some(Session { target, snapshot: Some(snapshot), is_marked, openings, client });
 
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
@@ -318,10 +350,9 @@ impl TransferServer {
             )));
         }
 
-        tracing::info!(%target, %at, "started a base backup");
-        self.next_session = self.next_session.wrapping_add(1);
-        let info = SessionInfo {
-            session: self.next_session,
+        tracing::info!(%target, %at, state_bytes, "started a base backup");
+        Ok(SessionInfo {
+            session: 0,
             state_lsn: at,
             log_start: from,
             log_end,
@@ -331,20 +362,33 @@ impl TransferServer {
             version,
             coordinator_epoch,
             epochs,
-            file_count: snapshot.files.len(),
-            state_bytes: snapshot.total_bytes(),
-        };
+            file_count,
+            state_bytes,
+        })
+    }
 
-        let client = Client::Connected(connection);
-        let session = Session { target, snapshot: Some(snapshot), is_marked, client };
-        self.sessions.insert(info.session, session);
-        Ok(TransferResponse::BackupOpened(Box::new(info)))
+    /// Takes a snapshot that the log from `start` on continues.
+    fn take_snapshot(
+        &self,
+        source: &mut dyn TransferSource,
+        start: Lsn,
+        corruption: Option<String>,
+    ) -> Answer<ServedSnapshot> {
+        if log_start(source.store().checkpointed(), self.identity.segment_bytes) < start {
+            // The snapshot may be this checkpoint, and on an idle replica no other would follow.
+            source.checkpoint().map_err(TransferResponse::retry_later)?;
+        }
+
+        let snapshot = source.snapshot().map_err(|error| {
+            refusal(&error, format_args!("its store cannot supply a snapshot: {error}"))
+        })?;
+        ServedSnapshot::new(snapshot, corruption).map_err(TransferResponse::refused)
     }
 }
 
 /// Refuses a request because of an error of the store. The client may ask again if the store would.
 fn refusal(error: &StoreError, reason: impl std::fmt::Display) -> TransferResponse {
-    let retryable = matches!(error, StoreError::TryAgain { .. });
+    let retryable = matches!(error, StoreError::TryAgain { .. } | StoreError::Cancelled);
     TransferResponse::Refused { retryable, reason: reason.to_string() }
 }
 

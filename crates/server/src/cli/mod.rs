@@ -22,7 +22,6 @@ mod expand;
 mod forced_recovery;
 mod forced_recovery_plan;
 mod group;
-mod group_status;
 mod hosts;
 mod init;
 mod init_plan;

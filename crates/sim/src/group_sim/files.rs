@@ -67,6 +67,11 @@ impl GroupSim {
             FileJob::FetchState { from, is_log_intact, .. } => {
                 return self.fetch(node, from, is_log_intact, FETCH_ATTEMPTS);
             }
+            FileJob::SaveSkips { record, held } => {
+                fault.map(|()| self.save_skips(node, *record, held))
+            }
+            FileJob::LogMigration { limit } => return self.log_migration(node, limit),
+            FileJob::MigrateLocally => return self.migrate_locally(node),
             FileJob::Shut(_) => return self.kill(node),
             FileJob::Withdraw | FileJob::DiscardVote => {
                 return self.record_violation(format!("n{node} takes itself for a copy"));
@@ -75,7 +80,7 @@ impl GroupSim {
         self.finish_job(node, result);
     }
 
-    fn finish_job(&mut self, node: usize, result: Result<(), Error>) {
+    pub(super) fn finish_job(&mut self, node: usize, result: Result<(), Error>) {
         let Some(process) = &mut self.control.nodes[node].process else { return };
         let Some(job) = process.jobs.pop_front() else { return };
         if !process.jobs.is_empty() {
@@ -169,6 +174,7 @@ impl GroupSim {
 
         match self.open_log(node) {
             Ok(()) => {
+                self.control.nodes[node].database.reopen();
                 if let Some(process) = &mut self.nodes[node].process
                     && self.control.nodes[node].is_store_corrupt
                 {
@@ -215,6 +221,7 @@ impl GroupSim {
             && self.rebuild_from(node, source, is_log_intact)
         {
             self.on_store_copied(node, source);
+            self.on_database_copied(node, source);
             self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());
             return self.finish_job(node, Ok(()));
         }

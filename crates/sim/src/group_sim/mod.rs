@@ -7,13 +7,16 @@
 
 mod corrupt_stores;
 mod damage;
+mod databases;
 mod distant_failover;
+mod failing_commands;
 mod files;
 mod generations;
 mod growth;
 mod lasting_faults;
 mod lost_source;
 mod members;
+mod migrations;
 mod ordinary;
 mod process;
 mod questions;
@@ -29,6 +32,7 @@ use outrigger_replica::internals::voters::{self, Acceptor, RegisterValue, Voter,
 use outrigger_replica::internals::{ConfigError, Event, ReplicaCore};
 use outrigger_wal::{ClusterId, Lsn};
 
+use self::databases::Databases;
 use self::generations::RecoveryAdmin;
 use self::growth::Growth;
 use self::members::MemberChange;
@@ -91,6 +95,10 @@ pub(crate) struct NodesPlan {
     has_corruption: bool,
     /// Whether each start of a node is an upgrade or a rollback of its program.
     has_upgrades: bool,
+    /// Whether a release with migrations is rolled out at the end of the run.
+    has_migrations: bool,
+    /// Whether a command fails at the end of the run.
+    has_bad_command: bool,
 }
 
 impl GroupPlan {
@@ -113,6 +121,9 @@ impl GroupPlan {
         let takeover = Duration::from_millis([150, 300, 1_000][rng.index(3)]);
         let takeover = if world.topology.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
         set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
+
+        // A store that runs ahead is an engine's, which has neither commands nor migrations.
+        let has_commands = !world.core.store_runs_ahead;
 
         world.replicas = world.replicas.min(initial_members);
         let mut min_in_sync = Some(match world.min_in_sync {
@@ -140,6 +151,8 @@ impl GroupPlan {
             has_split: rng.chance_per_mille(250),
             has_upgrades: rng.chance_per_mille(300),
             has_corruption: rng.chance_per_mille(700),
+            has_migrations: has_commands && rng.fork("migrations").chance_per_mille(400),
+            has_bad_command: has_commands && rng.fork("bad command").chance_per_mille(400),
         };
         Self { world, nodes }
     }
@@ -149,7 +162,9 @@ impl GroupPlan {
 /// all nodes in which the group must converge.
 #[must_use]
 pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
-    let NodesPlan { has_rollback, has_split, has_corruption, .. } = plan.nodes;
+    let NodesPlan {
+        has_rollback, has_split, has_corruption, has_migrations, has_bad_command, ..
+    } = plan.nodes;
     let mut world = GroupSim::new(plan);
     world.start_all();
     world.administer();
@@ -181,6 +196,12 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
         world.survive_slow_store();
         world.converge();
     }
+    if has_migrations && world.violation.is_none() && Group::must_converge(&world) {
+        world.survive_migrations();
+    }
+    if has_bad_command && world.violation.is_none() && Group::must_converge(&world) {
+        world.survive_failing_command();
+    }
     if has_corruption && world.violation.is_none() && Group::must_converge(&world) {
         world.survive_corrupt_stores();
     }
@@ -207,6 +228,7 @@ struct Group {
     change: Option<MemberChange>,
     recovery_admin: RecoveryAdmin,
     growth: Growth,
+    databases: Databases,
     plan: NodesPlan,
     /// Stands for the LSN of the latest comparison of the states.
     compared_at: Lsn,
@@ -280,6 +302,10 @@ impl ControlPlane for Group {
         world.on_replica_exit(node, exit);
     }
 
+    fn may_apply(world: &mut GroupSim, node: usize, to: Lsn) -> bool {
+        world.passes_bad_command(node, to) && world.passes_migrations(node, to)
+    }
+
     fn on_resumed(world: &mut GroupSim, node: usize) {
         world.on_node_resumed(node);
     }
@@ -338,6 +364,7 @@ impl GroupSim {
             change: None,
             recovery_admin: RecoveryAdmin::default(),
             growth: Growth::default(),
+            databases: Databases::default(),
             plan,
             compared_at: Lsn::ZERO,
         };

@@ -11,7 +11,7 @@ use outrigger_node::internals::node_core::{
     Action, BootstrapTerms, FileJob, Input, JoinOptions, NodeCore, NodeOptions, QuestionId,
     RandomValues, RebuildNeed, ReplicaOrder, ReplicaView, RequestId, generation_state_at_start,
 };
-use outrigger_node::{Error, ErrorKind, Failure};
+use outrigger_node::{Error, ErrorKind, Failure, Program};
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_replica::internals::voters::{
     self, Acceptor, MemberKind, Voter, VoterFile, VoterId, VoterRequest,
@@ -21,6 +21,7 @@ use outrigger_replica::{FailureCause, StoreFault, SwitchoverRequest};
 use outrigger_wal::Micros;
 
 use super::damage::Damage;
+use super::databases::Database;
 use super::questions::Caller;
 use super::{DISK_PROBE_TIMEOUT, GroupSim, corrupt_stores, first_address};
 use crate::world::{CLUSTER, Exit, NodeState, RecordedConfig, SEGMENT_BYTES, instance};
@@ -53,6 +54,7 @@ pub(super) struct GroupNode {
     process_number: u64,
     /// The command version of its latest process.
     pub(super) command_version: u32,
+    pub(super) database: Database,
     pub(super) process: Option<NodeProcess>,
 }
 
@@ -102,6 +104,7 @@ impl GroupNode {
             is_inbound_blocked: false,
             process_number: 0,
             command_version: 0,
+            database: Database::default(),
             process: None,
         }
     }
@@ -126,6 +129,7 @@ impl GroupSim {
         let opens_replica = vote.is_some() && generation_state.is_active();
         starting.generation_state.take_if(|_| generation_state.is_active());
         starting.process_number += 1;
+        starting.database.restart();
         starting.process = Some(NodeProcess {
             core: NodeCore::new(options, vote.clone(), generation_state, now),
             tick_at: None,
@@ -320,6 +324,11 @@ impl GroupSim {
             ..BootstrapTerms::default()
         };
 
+        let mut program = Program::default();
+        program.command_version = nodes[node].command_version;
+        program.migrations = nodes[node].database.listed;
+        program.state_version = nodes[node].database.state_version;
+
         NodeOptions {
             address: nodes[node].address.clone(),
             previous_address: nodes[node].previous_address.clone(),
@@ -327,7 +336,8 @@ impl GroupSim {
             instance: instance(node),
             replica_group: None,
             terms,
-            command_version: nodes[node].command_version,
+            program,
+            skips: nodes[node].database.skips.clone(),
             layout: None,
             waits_for_apply: false,
             init: false,
@@ -368,6 +378,11 @@ impl GroupSim {
             time_ahead: Duration::ZERO,
             state_hash,
             differs_at,
+            schema: self.schema_of(node),
+            failed_command: self.control.nodes[node].database.failed.clone(),
+            copy: None,
+            archive_fault: None,
+            certificate_fault: None,
         })
     }
 
@@ -421,9 +436,7 @@ impl GroupSim {
             }
             ReplicaOrder::QuorumLost(epoch) => self.deliver(node, ReplicaInput::QuorumLost(epoch)),
             ReplicaOrder::HostFault(fault) => self.deliver(node, ReplicaInput::HostFault(fault)),
-            ReplicaOrder::StoreBusy(is_busy) => {
-                self.deliver(node, ReplicaInput::StoreBusy(is_busy))
-            }
+            ReplicaOrder::StoreLoad(load) => self.deliver(node, ReplicaInput::StoreLoad(load)),
             ReplicaOrder::RequestSwitchover { max_pause } => {
                 let Some(core) = self.core(node) else { return };
                 let Some(config) = core.config() else { return };
@@ -505,7 +518,11 @@ impl GroupSim {
         }
 
         // Only the last replica of a group has no peer from which to fetch a state.
-        let is_explained = matches!(failure, Failure::Unusable(_)) && damage.is_some();
+        let is_explained = match failure {
+            Failure::Unusable(_) => damage.is_some(),
+            Failure::Command { .. } => self.control.databases.bad_command.is_some(),
+            _ => false,
+        };
         if !failure.can_restart_help() && !is_explained {
             return self.record_violation(format!("n{node} fails for good: {failure}"));
         }

@@ -156,6 +156,10 @@ impl<C: ControlPlane> World<C> {
         if self.now < locked_until {
             return self.postpone(node, locked_until, move |world| world.finish_applying(node, to));
         }
+        if !C::may_apply(self, node, to) {
+            let retry_at = self.now.plus(Duration::from_millis(50));
+            return self.postpone(node, retry_at, move |world| world.finish_applying(node, to));
+        }
 
         // A replica with lost commits still shows records that were accepted as lost.
         let is_checked = !self.nodes[node].shadow.holds_lost_commits;

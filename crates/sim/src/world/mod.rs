@@ -41,7 +41,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use outrigger_replica::internals::{Action, Event as CoreEvent, LinkId};
-use outrigger_wal::{ClusterId, Micros};
+use outrigger_wal::{ClusterId, Lsn, Micros};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::clients::Client;
@@ -128,6 +128,11 @@ pub(crate) trait ControlPlane: Sized + 'static {
     fn on_exit(world: &mut World<Self>, node: usize, exit: Exit);
 
     fn on_resumed(_world: &mut World<Self>, _node: usize) {}
+
+    /// Returns whether the store of a node can apply the log up to `to` now.
+    fn may_apply(_world: &mut World<Self>, _node: usize, _to: Lsn) -> bool {
+        true
+    }
 
     /// Runs when the store of a node has applied more records.
     fn on_applied(_world: &mut World<Self>, _node: usize) {}

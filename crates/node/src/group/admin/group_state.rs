@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use outrigger_net::Tls;
 use outrigger_net::internals::rpc::{RpcConnection, RpcError, RpcTarget};
-use outrigger_wal::{ClusterId, InstanceId};
+use outrigger_wal::{ClusterId, InstanceId, Lsn};
 use tokio::time::{Instant, sleep};
 
 use super::members::{force_outcome, force_request};
@@ -20,7 +20,8 @@ use crate::group::rpc::protocol::{
     NodeRequest, NodeResponse, ask_within, check_permitted, outcome,
 };
 use crate::group::{MemberKind, NodeRole};
-use crate::node_core::{MemberChange, NewGeneration, target};
+use crate::node_core::{MemberChange, NewGeneration, Readiness, target};
+use crate::state_machine::FailedCommand;
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -218,6 +219,139 @@ impl GroupState {
         execute(self.tls.as_ref(), &self.node_at(address)?, &NodeRequest::TakeOver, limit).await
     }
 
+    /// Creates a restore point, as `Node::create_restore_point` does.
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn create_restore_point(&self, name: String, limit: Duration) -> Result<(), Error> {
+        let primary = self.primary_target()?;
+        let request = NodeRequest::CreateRestorePoint { name };
+        match ask_within(self.tls.as_ref(), &primary, &request, limit).await {
+            // This reason has its own advice.
+            Ok(NodeResponse::Refused(reason)) => Err(Error::refused(reason)),
+            other => outcome(&primary, other),
+        }
+    }
+
+    /// Compares the states of the replicas, and returns the reports once they show the result.
+    ///
+    /// # Errors
+    /// The group has no primary or no fingerprints, or a replica is not done within `limit`.
+    pub async fn compare(&self, limit: Duration) -> Result<(Lsn, Self), Error> {
+        let primary = self.primary_target()?;
+        let at = match ask_within(self.tls.as_ref(), &primary, &NodeRequest::Compare, limit).await {
+            Ok(NodeResponse::Compared(at)) => at,
+            other => return outcome(&primary, other).map(|()| (Lsn::ZERO, self.clone())),
+        };
+
+        let is_done = |state: &Self| {
+            let mut replicas = state.replica_reports().filter_map(|(_, node)| node);
+            replicas.all(|node| node.compared_at >= Some(at.0) || !node.readiness.is_ready())
+        };
+        Ok((at, self.wait_until("the comparison", limit, is_done).await?))
+    }
+
+    /// Returns the command at which every replica waits.
+    ///
+    /// # Errors
+    /// No command has failed, a replica has applied it, or a replica does not wait at it.
+    pub fn skippable_command(&self) -> Result<&FailedCommand, Error> {
+        self.check_unambiguous()?;
+        let commands = self.reports().filter_map(|node| node.failed_command.as_ref());
+        let command = commands.min_by_key(|command| command.lsn).ok_or_else(|| {
+            Error::refused("no node that answers is at a command that has failed")
+                .with_advice("start the nodes that have exited, which then wait at such a command")
+        })?;
+
+        let lsn = command.lsn;
+        if let Some(node) = self.node_beyond(command) {
+            let reason = format!("{} has applied the command at LSN {lsn}", node.address);
+            return Err(Error::refused(reason)
+                .with_advice("run the program of that node on those where the command fails"));
+        }
+
+        for (address, node) in self.replica_reports() {
+            let state = match node {
+                None => "does not answer; start it",
+                Some(node) if node.readiness == Readiness::Stopped => "has stopped; start it again",
+                Some(node) if node.failed_command.as_ref().is_none_or(|it| it.id != command.id) => {
+                    "has not tried it yet; wait for that"
+                }
+                Some(_) => continue,
+            };
+            return Err(Error::refused(format!(
+                "every replica must be waiting at the command at LSN {lsn}, but {address} {state}"
+            )));
+        }
+        Ok(command)
+    }
+
+    /// Returns a replica that has got past a command.
+    #[must_use]
+    pub fn node_beyond(&self, command: &FailedCommand) -> Option<&NodeReport> {
+        self.reports().find(|node| node.applied >= command.id.end.0)
+    }
+
+    /// Makes the group skip the command from [`Self::skippable_command`].
+    ///
+    /// # Errors
+    /// There is no such command, or a replica refuses or does not answer. In the latter case, the
+    /// others keep waiting for it.
+    pub async fn skip(&self, limit: Duration) -> Result<(), Error> {
+        let command = self.skippable_command()?;
+        let request = NodeRequest::Skip(Box::new(command.clone()));
+
+        // ORDER: the witnesses come first, because the promise of the last replica decides.
+        let witnesses = self.reports().filter(|node| node.role == NodeRole::Witness);
+        for node in witnesses.chain(self.replica_reports().filter_map(|(_, node)| node)) {
+            let node = node.target();
+            outcome(&node, self.ask_until_answered(&node, &request, limit).await)?;
+        }
+
+        let is_done = |state: &Self| {
+            let mut commands = state.reports().filter_map(|node| node.failed_command.as_ref());
+            commands.all(|other| other.id != command.id)
+        };
+        self.wait_until("the skip", limit, is_done).await.map(drop)
+    }
+
+    /// Returns the address of each replica, with its report if it answers.
+    fn replica_reports(&self) -> impl Iterator<Item = (&String, Option<&NodeReport>)> {
+        let addresses = self.newest.replicas.keys();
+        addresses.map(|address| (address, self.reports().find(|node| node.address == *address)))
+    }
+
+    async fn wait_until(
+        &self,
+        what: &str,
+        limit: Duration,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Result<Self, Error> {
+        let deadline = Instant::now() + limit;
+        loop {
+            let state = Self::read(&self.newest.members, self.tls.as_ref()).await?;
+            if is_done(&state) {
+                return Ok(state);
+            }
+            if Instant::now() >= deadline {
+                let message = format!("{what} has not finished within {limit:?}");
+                let error = Error::new(ErrorKind::Timeout, message);
+                return Err(
+                    error.with_advice("it goes on, and the state of the group shows the result")
+                );
+            }
+            sleep(RECONNECT_PAUSE).await;
+        }
+    }
+
+    fn primary_target(&self) -> Result<RpcTarget, Error> {
+        self.check_unambiguous()?;
+        if !self.newest.is_primary {
+            return Err(Error::refused("the group has no primary"));
+        }
+        Ok(self.newest.target())
+    }
+
     fn node_at(&self, address: &str) -> Result<RpcTarget, Error> {
         self.check_unambiguous()?;
         let node = self.reports().find(|node| node.address == address).map(NodeReport::target);
@@ -225,11 +359,8 @@ impl GroupState {
     }
 
     async fn change(&self, change: MemberChange, limit: Duration) -> Result<(), Error> {
-        self.check_unambiguous()?;
-        if !self.newest.is_primary {
-            return Err(Error::refused("the group has no primary"));
-        }
-        execute(self.tls.as_ref(), &self.newest.target(), &NodeRequest::Change(change), limit).await
+        execute(self.tls.as_ref(), &self.primary_target()?, &NodeRequest::Change(change), limit)
+            .await
     }
 
     /// Refuses a change if a node of another group answers at an address that is not a member's.

@@ -8,12 +8,14 @@ pub use outrigger_replica::internals::voters::MemberKind;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep};
 
-use super::report::{Reports, reports};
+use super::report::{ReportedCondition, Reports, reports};
 use crate::error::{Error, ErrorKind};
 use crate::group::rpc::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use crate::group::{Node, NodeRole, Shared, WriteError, no_replica};
 use crate::handle::Owner;
-use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Readiness, Request, target};
+use crate::node_core::{
+    ForceRequest, MemberChange, NewGeneration, Program, Readiness, Request, target,
+};
 use crate::overload::RETRY_INTERVAL;
 use crate::process::on_runtime;
 use crate::state_machine::ReplicatedState;
@@ -43,6 +45,13 @@ pub struct MemberStatus {
     /// Why the member has failed, cannot write or is out of date, or what it is waiting for. It
     /// also tells if a node of another group answers in its place.
     pub trouble: Option<String>,
+    /// All of the member's [conditions](crate::NodeStatus::conditions).
+    #[serde(default)]
+    pub conditions: Vec<ReportedCondition>,
+    /// The member's build and versions, or `None` if it does not answer.
+    pub program: Option<Program>,
+    /// The member's [`schema_version`](crate::NodeStatus::schema_version).
+    pub schema_version: Option<u32>,
 }
 
 /// Returns a message for each address at which a node of another group than `own` has answered.
@@ -90,6 +99,9 @@ impl<S: ReplicatedState> Node<S> {
                     Some(node) => node.trouble.clone().or(node.waiting.clone()),
                     None => foreign_nodes.get(&address).cloned(),
                 },
+                conditions: node.map(|node| node.conditions.clone()).unwrap_or_default(),
+                program: node.and_then(|node| node.program.clone()),
+                schema_version: node.and_then(|node| node.schema_version),
                 address,
             });
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger_net::internals::rpc::{RpcConnection, RpcError};
 use outrigger_net::{ReplicaKind, ShardConfig, Tls};
-use outrigger_replica::internals::{Fitness, StreamState, StreamStatus};
+use outrigger_replica::internals::{Fingerprint, Fitness, StreamState, StreamStatus};
 use outrigger_replica::{ReadLevel, Role};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use crate::group::local_node::LocalNode;
 use crate::group::replica::member::Member;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
-use crate::group::storage::archive;
-use crate::node_core::{NodeRole, NodeStatus, Readiness, anybody_at};
+use crate::node_core::{Condition, NodeRole, Program, Readiness, WaitingFor, anybody_at};
 use crate::release::Release;
+use crate::state_machine::FailedCommand;
 
 /// How long a node may take to report. Connecting does not count, because it takes several round
 /// trips to a distant node.
@@ -66,18 +66,60 @@ pub struct NodeReport {
     pub not_compared: Option<String>,
     /// The version of Outrigger that the node runs.
     pub version: String,
+    /// Its program; `None` if its release of Outrigger does not report that.
+    pub program: Option<Program>,
+    /// The number of migrations that it has reached in the log.
+    pub schema_version: Option<u32>,
+    /// All of its conditions.
+    #[serde(default)]
+    pub conditions: Vec<ReportedCondition>,
+    /// The command at which it has stopped or failed.
+    pub failed_command: Option<FailedCommand>,
+    /// The LSN of the latest comparison in which it knows its own fingerprint and the primary's.
+    pub compared_at: Option<u64>,
+}
+
+/// A [`Condition`] of another node, which may run a release with other kinds of them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReportedCondition {
+    /// As [`Condition::kind`].
+    pub kind: String,
+    /// As [`Condition::is_fault`].
+    pub is_fault: bool,
+    /// The message for an administrator.
+    pub message: String,
+}
+
+impl From<&Condition> for ReportedCondition {
+    fn from(condition: &Condition) -> Self {
+        let kind = condition.kind().to_owned();
+        Self { kind, is_fault: condition.is_fault(), message: condition.to_string() }
+    }
 }
 
 impl NodeReport {
     /// Returns the report of a node, after checking that a write could succeed.
     pub(crate) async fn checked(local: &LocalNode) -> Self {
-        let obstacle = match local.member() {
-            Some(member) => write_obstacle(&member).await,
-            None => None,
+        let obstacle = async { write_obstacle(&*local.member()?).await };
+        let build = async {
+            match &local.config.build {
+                Some(name) => Some(name.clone()),
+                None => local.build.short_hash().await,
+            }
         };
+        let (obstacle, build) = tokio::join!(obstacle, build);
 
+        // What the node waits for explains an obstacle better than the obstacle itself.
         let report = Self::of(local);
-        Self { trouble: report.trouble.or(obstacle), ..report }
+        let is_explained = local.status.borrow().waiting.as_ref().is_some_and(|waiting| {
+            matches!(waiting.on, WaitingFor::Migration | WaitingFor::Command)
+        });
+        Self {
+            trouble: report.trouble.or(obstacle.filter(|_| !is_explained)),
+            program: report.program.map(|program| Program { build, ..program }),
+            ..report
+        }
     }
 
     /// Returns whether the node at `address` is a member that has caught up; `None` if this node
@@ -117,6 +159,8 @@ impl NodeReport {
         // The node's status trails the replica's by a moment, so the replica takes precedence.
         let is_serving = replica.as_ref().is_some_and(|replica| replica.serving_epoch.is_some());
         let members = local.members();
+        let conditions = node.conditions();
+        let round = local.member().map(|member| member.state_mismatch.findings().round);
         Self {
             address: local.config.address.clone(),
             group: local.group().map(|group| group.0),
@@ -133,13 +177,17 @@ impl NodeReport {
             can_lose: node.can_lose,
             is_short_of_copies: config.as_deref().is_some_and(is_short_of_copies),
             is_primary,
-            trouble: trouble(&node)
-                .or_else(|| archive::trouble(local))
-                .or_else(|| local.certificates.trouble())
-                .or_else(|| node.address_conflict.as_ref().map(ToString::to_string)),
+            trouble: conditions.iter().find(|it| it.is_fault()).map(ToString::to_string),
             waiting: node.waiting.map(|waiting| waiting.reason),
             not_compared: node.not_compared.map(|reason| reason.to_string()),
             version: Release::own().version,
+            program: Some(node.program),
+            schema_version: node.schema_version,
+            conditions: conditions.iter().map(Into::into).collect(),
+            failed_command: local.routing_state.read().failed_command.clone(),
+            compared_at: round
+                .filter(|round| round.own != Fingerprint::Running && round.announced.is_some())
+                .map(|round| round.at.0),
         }
     }
 }
@@ -195,25 +243,6 @@ fn sync_states(
 fn is_short_of_copies(config: &ShardConfig) -> bool {
     let full = config.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full);
     config.members().count() < full.count()
-}
-
-/// Returns the worst condition of a node.
-fn trouble(node: &NodeStatus) -> Option<String> {
-    if let Some(failure) = &node.failed {
-        return Some(failure.to_string());
-    }
-    if let Some(error) = &node.paused {
-        return Some(error.to_string());
-    }
-    if let Some(fault) = &node.store_fault {
-        return Some(fault.to_string());
-    }
-    if let Some(state_mismatch) = node.state_mismatch {
-        return Some(state_mismatch.to_string());
-    }
-
-    // If the node is waiting for something, that explains more than its staleness does.
-    node.stale.filter(|_| node.waiting.is_none()).map(|staleness| staleness.to_string())
 }
 
 pub(crate) type Reports = BTreeMap<String, Result<NodeReport, RpcError>>;

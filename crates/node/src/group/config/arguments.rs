@@ -10,6 +10,7 @@ use outrigger_wal::ClusterId;
 
 use super::NodeConfig;
 use super::formats::{MEMBER_KINDS, member_kind};
+use crate::group::GroupCommand;
 use crate::identity::TlsArguments;
 
 /// One node of a group that fails over by itself
@@ -63,7 +64,9 @@ struct CommandLine {
 #[command(about = None, long_about = None)]
 pub struct NodeArgs {
     /// The directory of all files of this node
-    #[arg(long, value_parser = parse_path)]
+    // clap leaves the group of a struct empty if that flattens another one. `Option<NodeArgs>` would
+    // then always be `None`.
+    #[arg(long, value_parser = parse_path, group = "NodeArgs")]
     dir: PathBuf,
     /// The address of this node, as the peers have it
     #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse)]
@@ -127,10 +130,14 @@ impl NodeConfig {
     /// the usage and exits the process. Needs the feature `clap`. To add options of your own, use
     /// [`NodeArgs`] instead.
     ///
+    /// If the first argument is `group`, it runs that [`GroupCommand`] and exits the process.
+    ///
     /// A shared secret comes from the file that `--secret-file` names, or from the environment
     /// variable `OUTRIGGER_SECRET`, and never from the arguments themselves.
     #[must_use]
     pub fn from_args() -> Self {
+        GroupCommand::run_if_requested();
+
         let matches = CommandLine::command().after_help(example_help()).get_matches();
         let given = CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         given.node.into()
@@ -168,7 +175,8 @@ fn example_help() -> String {
     let starts = [1, 2, 3].map(|node| start_command(&program, node)).join("\n");
     format!(
         "Three nodes on this machine, each in a terminal of its own. The last option bootstraps \
-         their group,\nso leave it out after the first start:\n{starts} --init"
+         their group,\nso leave it out after the first start:\n{starts} --init\n\nTo administer the group, see `{} group --help`.",
+        program.file_name().unwrap_or_default().display()
     )
 }
 
@@ -191,5 +199,25 @@ mod tests {
         let about = command.get_about().unwrap().to_string();
         assert_eq!(about, "One node of a group that fails over by itself");
         assert!(command.get_long_about().is_none());
+    }
+
+    #[test]
+    fn the_options_can_be_optional_beside_a_subcommand() {
+        #[derive(Parser)]
+        #[command(subcommand_negates_reqs = true)]
+        struct Program {
+            #[command(flatten)]
+            node: Option<NodeArgs>,
+            #[command(subcommand)]
+            task: Option<Task>,
+        }
+        #[derive(clap::Subcommand)]
+        enum Task {
+            Group(GroupCommand),
+        }
+
+        let parse = |line: &str| Program::try_parse_from(line.split(' ')).unwrap();
+        assert!(parse("jobs --dir data --address db1:7000 --peers db1:7000").node.is_some());
+        assert!(matches!(parse("jobs group state"), Program { node: None, task: Some(_) }));
     }
 }

@@ -1,12 +1,13 @@
 //! Conformance tests, which an embedder runs on its own state.
 //!
-//! [`engine`] tests the store of an engine, and [`external`] a state machine that the application
-//! owns. Both end with [`failovers`], which takes three nodes through a failover, a restart and a
+//! [`engine`] tests the store of an engine, [`external`] a state machine that the application owns,
+//! and [`on_disk`] one in a database. All end with [`failovers`], which takes three nodes through a failover, a restart and a
 //! rebuild.
 
 mod engine;
 mod external;
 mod failovers;
+mod on_disk;
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 
 pub use self::engine::check_engine;
 pub use self::external::check_external;
+pub use self::on_disk::check_on_disk;
 
 type Verdict<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 

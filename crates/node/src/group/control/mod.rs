@@ -24,18 +24,19 @@ use super::rpc::protocol::{NodeRequest, NodeResponse, ask_within};
 use super::storage::directory;
 use crate::error::{Error, ErrorKind};
 use crate::node_core::{
-    Action, Failure, FileJob, Input, NodeCore, NodeRole, NodeStatus, Question, Readiness,
-    RequestId, Response, Timeouts,
+    Action, Condition, Failure, FileJob, Input, NodeCore, NodeRole, NodeStatus, Question,
+    Readiness, RequestId, Response, Timeouts, WaitingFor,
 };
 use crate::voter_client::{VoterConnection, log_voters_event};
 
-/// The longest sleep of a core that has no deadline.
-const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
+/// The gauges of an unchanged status are set again this often, because a recorder may drop idle ones.
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Control {
     core: NodeCore,
     local: Arc<LocalNode>,
     started: Instant,
+    metrics_due: Instant,
     /// The actions that have not been carried out yet.
     actions: Vec<Action>,
     jobs: UnboundedSender<FileJob>,
@@ -54,6 +55,7 @@ impl Control {
             core,
             local,
             started: Instant::now(),
+            metrics_due: Instant::now(),
             actions: Vec::new(),
             jobs,
             callers: BTreeMap::new(),
@@ -87,10 +89,13 @@ impl Control {
                 self.perform(action);
             }
 
-            let due = match self.core.deadline() {
-                Some(deadline) => self.started + deadline.since(Micros(0)),
-                None => Instant::now() + LONGEST_SLEEP,
-            };
+            if Instant::now() >= self.metrics_due {
+                super::metrics::publish(&self.local.config.address, self.core.status());
+                self.metrics_due = Instant::now() + METRICS_INTERVAL;
+            }
+
+            let deadline = self.core.deadline().map(|at| self.started + at.since(Micros(0)));
+            let due = deadline.map_or(self.metrics_due, |at| at.min(self.metrics_due));
             let message = tokio::select! {
                 biased;
                 Some(message) = inbox.recv() => message,
@@ -123,6 +128,8 @@ impl Control {
             && status.failed.is_none();
         self.local.allows_local_reads.store(allows_local_reads, Ordering::Release);
 
+        self.local.awaits_migration.store(routing_state.awaits_migration, Ordering::Release);
+
         // ORDER: a task that is woken by a new primary in the status must find that primary in the
         // routing state.
         let is_new_routing_state = *self.local.routing_state.read() != routing_state;
@@ -138,6 +145,7 @@ impl Control {
             let is_new = shown != status;
             if is_new {
                 log_changes(shown, status);
+                super::metrics::publish(&self.local.config.address, status);
                 shown.clone_from(status);
             }
             is_new
@@ -294,49 +302,45 @@ fn voter_input(voter: VoterId, reply: Option<voters::VoterReply>) -> Input {
 }
 
 fn log_changes(before: &NodeStatus, after: &NodeStatus) {
+    if after.readiness.is_ready() && !before.readiness.is_ready() {
+        tracing::info!(role = ?after.role, epoch = after.epoch, "this node is ready");
+    }
+
     for (address, error) in &after.handshake_errors {
         if !before.handshake_errors.contains_key(address) {
             tracing::warn!("{error}");
         }
     }
-    if after.address_conflict != before.address_conflict
-        && let Some(reason) = &after.address_conflict
-    {
-        tracing::warn!(%reason, "two groups claim the same address");
-    }
 
-    if after.readiness.is_ready() && !before.readiness.is_ready() {
-        tracing::info!(role = ?after.role, epoch = after.epoch, "this node is ready");
-    }
-    if after.waiting != before.waiting
-        && let Some(reason) = &after.waiting
-    {
-        tracing::info!(%reason, "this node is waiting");
-    }
-    if after.stale != before.stale
-        && let Some(reason) = after.stale
-    {
-        tracing::warn!(%reason, "the state of this node is not up to date");
-    }
-    if after.state_mismatch != before.state_mismatch
-        && let Some(reason) = after.state_mismatch
-    {
-        tracing::error!(%reason, "this replica has a state mismatch");
-    }
-
-    if before.time_ahead.is_none()
-        && let Some(lead) = after.time_ahead
-    {
-        tracing::warn!(
-            ?lead,
-            "the time of the commands is ahead of this node's clock; either the clock of a primary \
-             has jumped ahead, or this one is behind"
-        );
-    }
-    if before.failed.is_none()
-        && let Some(reason) = &after.failed
-    {
-        let can_restart_help = reason.can_restart_help();
-        tracing::error!(%reason, can_restart_help, "this node has failed");
+    let known = before.conditions();
+    for reason in after.conditions().iter().filter(|condition| !known.contains(condition)) {
+        match reason {
+            Condition::Failed(failure) => {
+                let can_restart_help = failure.can_restart_help();
+                tracing::error!(%reason, can_restart_help, "this node has failed");
+            }
+            Condition::StateMismatch(_) => {
+                tracing::error!(%reason, "this replica has a state mismatch")
+            }
+            Condition::MigrationFailure(_) => {
+                tracing::error!(%reason, "the schema cannot be migrated")
+            }
+            Condition::Waiting(waiting) if waiting.on == WaitingFor::Command => {
+                tracing::error!(%reason, "this node is waiting");
+            }
+            Condition::Waiting(_) => tracing::info!(%reason, "this node is waiting"),
+            Condition::PendingMigration(_) => tracing::info!(%reason, "a migration is pending"),
+            Condition::Stale(_) => {
+                tracing::warn!(%reason, "the state of this node is not up to date")
+            }
+            Condition::AddressConflict(_) => {
+                tracing::warn!(%reason, "two groups claim the same address")
+            }
+            Condition::TimeAhead(_) if before.time_ahead.is_none() => {
+                tracing::warn!(%reason, "the time of the commands is ahead of this node's clock");
+            }
+            // These are logged where they arise, or change too often.
+            _ => {}
+        }
     }
 }

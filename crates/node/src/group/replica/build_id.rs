@@ -7,6 +7,7 @@ use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use outrigger_wal::Shortage;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -16,6 +17,7 @@ use crate::error::Error;
 /// `/proc/self/exe` is preferred, because it refers to the running program even after an upgrade
 /// has replaced the file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
+const HASH_LIMIT: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy)]
 pub(crate) enum BuildId {
@@ -40,6 +42,13 @@ impl BuildId {
             }
             opened => Ok(Self::Executable(EXECUTABLE.get_or_init(|| opened))),
         }
+    }
+
+    /// Returns the hash of the executable for people, unless reading it takes too long for a report.
+    pub(crate) async fn short_hash(self) -> Option<String> {
+        let hashing = tokio::task::spawn_blocking(move || self.value());
+        let hash = tokio::time::timeout(HASH_LIMIT, hashing).await.ok()?.ok()?;
+        Some(format!("{:08x}", hash >> 32))
     }
 
     /// The first call in a process may block while it reads the executable.

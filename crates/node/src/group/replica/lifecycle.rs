@@ -15,9 +15,10 @@ use std::time::Duration;
 use outrigger_net::internals::TransportConfig;
 use outrigger_replica::internals::generation::{GenerationState, ReplicaReport};
 use outrigger_replica::internals::voters::{Acceptor, VoterId};
-use outrigger_replica::internals::{RequestPort, Rules};
+use outrigger_replica::internals::{RebuildStep, RequestPort, Rules};
 use outrigger_replica::{StateStore, StoreError, SyncLevel};
 use outrigger_wal::{ClusterId, Lsn, Micros, Shortage};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -25,20 +26,21 @@ use tokio::time::{sleep, timeout};
 use super::running::Running;
 use crate::error::{Error, ErrorKind};
 use crate::group::control::Control;
-use crate::group::control::inbox::Message;
+use crate::group::control::inbox::{Inbox, Message};
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse, ask_within};
 use crate::group::rpc::requests::NodeRequests;
-use crate::group::storage::{archive, directory, import};
+use crate::group::storage::{archive, directory, import, skips};
 use crate::group::{Shared, blocking_task};
 use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
 use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, generation};
 use crate::node_core::{
-    Description, FileJob, Input, JoinOptions, NodeCore, NodeOptions, RandomValues, Timeouts,
-    anybody_at,
+    Description, FileJob, Input, JoinOptions, NodeCore, NodeOptions, Program, RandomValues,
+    SkipRecord, Timeouts, anybody_at,
 };
-use crate::process::{build_runtime, random, release};
-use crate::state_machine::ReplicatedState;
+use crate::process::{RELEASE_INTERVAL, build_runtime, random, release};
+use crate::state_machine::on_disk::abandoned;
+use crate::state_machine::{CommandFilter, CommandId, CopyProgress, CopyStep, ReplicatedState};
 
 /// How long a primary may refuse or be unreachable before the rebuild fails. No election waits for
 /// this, because a new epoch cancels the fetch.
@@ -61,7 +63,9 @@ impl<S: ReplicatedState> Shared<S> {
             local.vote.close();
         }
 
-        let core = NodeCore::new(self.core_options()?, vote.clone(), generation_state, Micros(0));
+        let options = self.core_options()?;
+        local.command_filter.set(&options.skips.skipped, options.skips.promise());
+        let core = NodeCore::new(options, vote.clone(), generation_state, Micros(0));
         let (jobs, queued_jobs) = unbounded_channel();
         let mut control = Control::new(core, Arc::clone(local), jobs);
 
@@ -151,7 +155,13 @@ impl<S: ReplicatedState> Shared<S> {
             instance: self.local.instance,
             replica_group: self.local.group(),
             terms: config.bootstrap_terms(S::CODEC.encoding),
-            command_version: config.command_version,
+            program: Program {
+                build: config.build.clone(),
+                command_version: config.command_version,
+                state_version: S::VERSION_OF_STATE,
+                migrations: S::migration_count(),
+            },
+            skips: skips::read(&config.data_dir)?,
             layout: Some(Arc::new(S::CODEC.layout())),
             waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
@@ -210,6 +220,18 @@ impl<S: ReplicatedState> Shared<S> {
                     tracing::warn!(%error, "the replica could not be replaced; trying again later");
                 })
             }
+            FileJob::SaveSkips { record, held } => {
+                blocking_task(move || shared.save_skips(&record, held)).await
+            }
+            // The replica may have closed since the core asked for these.
+            FileJob::LogMigration { limit } => match self.running() {
+                Some(running) => running.log_migration(limit).await,
+                None => Ok(()),
+            },
+            FileJob::MigrateLocally => match self.running() {
+                Some(running) => running.migrate_locally().await,
+                None => Ok(()),
+            },
             FileJob::ConfirmState { at } => {
                 let state_mismatch = Arc::clone(&self.running()?.member.state_mismatch);
                 blocking_task(move || state_mismatch.update(|findings| findings.confirm(at))).await;
@@ -226,8 +248,7 @@ impl<S: ReplicatedState> Shared<S> {
         let options = Arc::clone(&self.options);
         let import = self.local.import.clone();
         if import.is_none() && !config.import_value {
-            return blocking_task(move || archive::stage(&config, &store_opener::<S>(&options)))
-                .await;
+            return blocking_task(move || archive::stage::<S>(&config, &options)).await;
         }
 
         // An import goes on if the node closes. Unlike a restore it has no lock of its own, and
@@ -249,6 +270,20 @@ impl<S: ReplicatedState> Shared<S> {
         tracing::info!(group = %vote.acceptor().cluster(), "this node has entered a group");
         directory::create_replica(&local.config, local.instance, vote.acceptor())?;
         local.vote.install(vote);
+        Ok(())
+    }
+
+    fn save_skips(&self, record: &SkipRecord, held: Option<CommandId>) -> Result<(), Error> {
+        let local = &self.local;
+        skips::save(&local.config.data_dir, record)?;
+
+        for command in &record.skipped - &local.command_filter.skipped() {
+            tracing::warn!(end = %command.end, "the group skips a command that has failed");
+        }
+        local.command_filter.set(&record.skipped, held);
+        if let Some(member) = local.member() {
+            archive::record_skips(&member.host, &local.command_filter);
+        }
         Ok(())
     }
 
@@ -287,6 +322,10 @@ impl<S: ReplicatedState> Shared<S> {
 
         blocking_task(move || close_for_replacement(&running, outvoted_at)).await;
         self.unless_closed(release(Some(store))).await;
+
+        while abandoned::is_in_use(&self.local.config.data_dir) && !self.is_closing() {
+            sleep(RELEASE_INTERVAL).await;
+        }
     }
 
     /// Leaves the current generation: stops voting, fences the replica, and reports its log to the
@@ -362,7 +401,7 @@ impl<S: ReplicatedState> Shared<S> {
             keep_old,
             keep_until_in_sync: false,
             source_timeout: SOURCE_TIMEOUT,
-            on_progress: Arc::new(log_progress),
+            on_progress: Arc::new(progress_reporter(local.inbox.clone())),
             open_store: store_opener::<S>(&self.options),
         };
 
@@ -379,7 +418,9 @@ impl<S: ReplicatedState> Shared<S> {
         };
 
         let rebuilt = build_runtime()?.block_on(self.unless_closed(rebuilding));
-        rebuilt.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "the node is closing")))
+        rebuilt.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "the node is closing")))?;
+        local.is_store_fetched.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Stops voting, listening and replicating.
@@ -418,7 +459,13 @@ impl<S: ReplicatedState> Shared<S> {
 
         // The wait is limited, because the caller itself may be the one who holds the store.
         let config = &self.local.config;
-        let unlocked = timeout(config.write_timeout, release(lock)).await.map_err(|_| {
+        let released = async move {
+            while lock.as_ref().is_some_and(abandoned::has_other_holders) {
+                sleep(RELEASE_INTERVAL).await;
+            }
+            blocking_task(move || drop(lock)).await;
+        };
+        let unlocked = timeout(config.write_timeout, released).await.map_err(|_| {
             let cause =
                 "the node has closed, but a read, a transaction or an import is still under way";
             Error::path(&config.data_dir, cause, "the directory stays locked until that has ended")
@@ -494,14 +541,42 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
     }
 }
 
+/// Returns what opens a store to inspect it.
 pub(crate) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {
+    filtered_store_opener::<S>(options, Arc::default())
+}
+
+pub(crate) fn filtered_store_opener<S: ReplicatedState>(
+    options: &Arc<S::Options>,
+    filter: Arc<CommandFilter>,
+) -> OpenStore {
     let options = Arc::clone(options);
     Arc::new(move |dir: &Path| {
-        StoreError::catch(|| Ok(S::driven(Arc::new(S::open_store(dir, &options)?)) as _))
+        let store = StoreError::catch(|| S::open_store(dir, &options))?;
+        Ok(S::driven(Arc::new(store), Arc::clone(&filter)) as _)
     })
 }
 
-fn log_progress(progress: &RebuildProgress<'_>) {
-    let RebuildProgress { step, done_bytes, total_bytes, waits_for, .. } = progress;
-    tracing::info!(?step, done_bytes, total_bytes, ?waits_for, "fetching the primary's state");
+/// Returns what passes the progress of a fetch on to the core, and logs each new step.
+fn progress_reporter(inbox: Inbox) -> impl Fn(&RebuildProgress<'_>) + Send + Sync {
+    let logged_step = Mutex::new(None);
+    move |&RebuildProgress { step, done_bytes, total_bytes, waits_for, .. }| {
+        let step = match step {
+            RebuildStep::Planned => CopyStep::WaitingForSource,
+            RebuildStep::Fetching | RebuildStep::FetchingLog if total_bytes == 0 => {
+                CopyStep::WaitingForSource
+            }
+            RebuildStep::Fetching | RebuildStep::FetchingLog => CopyStep::Fetching,
+            RebuildStep::Verifying => CopyStep::Checking,
+            _ => CopyStep::Installing,
+        };
+        let total_bytes = (total_bytes > 0).then_some(total_bytes);
+        let progress = CopyProgress { step, done_bytes, total_bytes };
+
+        let state = (step, waits_for.map(str::to_owned));
+        if logged_step.lock().replace(state.clone()) != Some(state) {
+            tracing::info!(%progress, waits_for, "fetching the primary's state");
+        }
+        inbox.send(Input::FetchProgress(progress));
+    }
 }

@@ -23,7 +23,7 @@ use crate::group::rpc::requests::NodeRequests;
 use crate::group::storage::archive;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash, set_group_times};
-use crate::state_machine::ReplicatedState;
+use crate::state_machine::{CopyProgress, Migrator, ReplicatedState, SchemaView};
 
 /// An open replica, independent of the type of its state.
 pub(crate) struct Member {
@@ -31,10 +31,18 @@ pub(crate) struct Member {
     pub(crate) host: ReplicaHost,
     config_store: Arc<CoreAsConfigStore>,
     pub(crate) state_mismatch: Arc<StateMismatchFile>,
-    /// Returns the time of the latest command, while the store is open.
-    latest_time: Box<dyn Fn() -> Option<SystemTime> + Send + Sync>,
+    /// Looks at the store, while it is open.
+    look_at_store: Box<dyn Fn() -> Option<StoreView> + Send + Sync>,
     /// Calls [`ReplicatedState::prepare_fingerprint`], while the store is open.
     pub(super) prepare_fingerprint: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+#[derive(Default)]
+struct StoreView {
+    /// The time of the latest command.
+    latest_time: Option<SystemTime>,
+    schema: Option<SchemaView>,
+    copy: Option<CopyProgress>,
 }
 
 impl Member {
@@ -56,13 +64,20 @@ impl Member {
         let prepared = store.clone();
         let prepare_fingerprint =
             Box::new(move || prepared.upgrade().is_none_or(|store| S::prepare_fingerprint(&store)));
-        let latest_time = Box::new(move || Some(S::replies(&*store.upgrade()?).latest_time()));
+        let look_at_store = Box::new(move || {
+            let store = store.upgrade()?;
+            Some(StoreView {
+                latest_time: Some(S::replies(&store).latest_time()),
+                schema: S::migrator(&store).map(Migrator::schema),
+                copy: S::copy_progress(&store),
+            })
+        });
         let member = Arc::new(Self {
             local,
             host,
             config_store,
             state_mismatch,
-            latest_time,
+            look_at_store,
             prepare_fingerprint,
         });
         member.local.set_member(Arc::downgrade(&member));
@@ -91,8 +106,8 @@ impl Member {
     pub(crate) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
         let status = self.replica().status();
         let Findings { round, build, differs_at, .. } = self.state_mismatch.findings();
-        let lead =
-            (self.latest_time)().and_then(|time| time.duration_since(SystemTime::now()).ok());
+        let StoreView { latest_time, schema, copy } = (self.look_at_store)().unwrap_or_default();
+        let lead = latest_time.and_then(|time| time.duration_since(SystemTime::now()).ok());
 
         let paused = status.paused.clone().or_else(|| self.replica().listener_refusal());
 
@@ -117,6 +132,15 @@ impl Member {
             time_ahead: lead.unwrap_or_default(),
             state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash, build }),
             differs_at,
+            schema,
+            // ORDER: read after the status, so that it is there for a failure in that status.
+            failed_command: status
+                .failed
+                .as_ref()
+                .and_then(|_| self.local.command_filter.latest_failure()),
+            copy,
+            archive_fault: archive::fault(&self.host),
+            certificate_fault: self.local.certificates.trouble(),
         };
 
         let cause = status.failure_cause.unwrap_or(FailureCause::Other);
@@ -135,7 +159,7 @@ impl Member {
             }
             ReplicaOrder::QuorumLost(epoch) => sink.quorum_lost(epoch),
             ReplicaOrder::HostFault(fault) => replica.set_host_fault(fault),
-            ReplicaOrder::StoreBusy(is_busy) => replica.set_store_busy(is_busy),
+            ReplicaOrder::StoreLoad(load) => replica.set_store_load(load),
             ReplicaOrder::RequestSwitchover { max_pause } => {
                 // An error can be ignored, because the core repeats the request.
                 replica.request_switchover(replica.instance(), max_pause).ok();
@@ -190,7 +214,7 @@ fn open_host<S: ReplicatedState>(
     options.metrics = crate::group::metrics::of_replica(locked.identity().cluster);
     options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
 
-    let store = S::driven(Arc::clone(store));
+    let store = S::driven(Arc::clone(store), Arc::clone(&local.command_filter));
     options.store_hooks = Some(Arc::clone(&store) as _);
 
     let parts = ReplicaParts {
@@ -201,6 +225,7 @@ fn open_host<S: ReplicatedState>(
         connections: None,
     };
     let host = archive::open_host(config, locked, parts)?;
+    archive::record_skips(&host, &local.command_filter);
 
     let inbox = local.inbox.clone();
     host.replica().on_event(move |_| {

@@ -3,6 +3,7 @@
 pub(super) mod build_id;
 pub(super) mod lifecycle;
 pub(super) mod member;
+mod migrations;
 pub(super) mod running;
-mod state_mismatch;
+pub(super) mod state_mismatch;
 pub(crate) mod state_mismatch_file;

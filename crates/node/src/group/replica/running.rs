@@ -6,6 +6,7 @@ use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
@@ -42,7 +43,8 @@ impl<S: ReplicatedState> Running<S> {
         tasks: &Handle,
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
-        let locked = dir.into_replica(local.config.settings)?;
+        let mut locked = dir.into_replica(local.config.settings)?;
+        locked.is_store_verified = local.is_store_fetched.swap(false, Ordering::Relaxed);
         let mut store = Self::open_store(&locked.store_dir(), options)?;
         S::keep_locked(&mut store, local.lock().ok_or_else(no_replica)?);
         let store = Arc::new(store);
@@ -85,6 +87,10 @@ impl<S: ReplicatedState> Running<S> {
         required_version: u32,
         deadline: Instant,
     ) -> Result<Logged<S::Reply>, Attempt<S::Reply>> {
+        if self.member.local.awaits_migration.load(Ordering::Acquire) {
+            return Err(Attempt::NotWritten("the group is migrating its schema".to_owned()));
+        }
+
         // A replica that runs an older program could not apply the command.
         if required_version > 0 {
             match self.member.local.status.borrow().command_version {

@@ -18,6 +18,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::member::Member;
+use crate::group::local_node::LocalNode;
+use crate::group::rpc::protocol::NodeResponse;
 use crate::node_core::Input;
 
 /// The pause after a round, as a multiple of its cost. A large state on disk has cheap and frequent
@@ -67,18 +69,35 @@ fn spawn_leader(member: &Arc<Member>, tasks: &Handle) {
 
     tasks.spawn(async move {
         while due.changed().await.is_ok() {
-            if let Some(cost) = lead_round(&member, &mut rounds).await {
-                sleep(cost * PAUSE_FACTOR).await;
+            if let Some(round) = lead_round(&member, &mut rounds).await {
+                sleep(round.cost * PAUSE_FACTOR).await;
             }
         }
     });
 }
 
-/// Leads a round if this node is the primary, and returns how long its own fingerprints take.
+/// Leads a round for an administrator.
+pub(crate) async fn compare_now(local: Arc<LocalNode>) -> NodeResponse {
+    let Some(member) = local.member() else {
+        return NodeResponse::NotWritten("it has no open replica".to_owned());
+    };
+    let mut rounds = member.replica().fingerprint_rounds();
+    let weak = Arc::downgrade(&member);
+    drop(member);
+
+    let reason = match lead_round(&weak, &mut rounds).await {
+        Some(round) if round.own.value().is_some() => return NodeResponse::Compared(round.at),
+        Some(_) => "its state machine has no `fingerprint`, or that has failed",
+        None => "it is the only replica, or is no longer the primary",
+    };
+    NodeResponse::Refused(reason.to_owned())
+}
+
+/// Leads a round if this node is the primary, and returns it once its own fingerprint is done.
 async fn lead_round(
     member: &Weak<Member>,
     rounds: &mut watch::Receiver<FingerprintRound>,
-) -> Option<Duration> {
+) -> Option<FingerprintRound> {
     replica_of(member)?.serving_epoch()?;
 
     // A lone replica has nothing to compare with, and needs a round only to clear an old mismatch.
@@ -108,7 +127,7 @@ async fn lead_round(
             .announce_fingerprint(round.at, AnnouncedFingerprint { value, build })
             .ok()?;
     }
-    Some(round.cost)
+    Some(round)
 }
 
 async fn wait_until_prepared(member: &Weak<Member>) {

@@ -18,7 +18,7 @@ use crate::group::admin::report::NodeReport;
 use crate::node_core::{
     Description, ForceRequest, JoinDenial, MemberChange, NewGeneration, Request, Response,
 };
-use crate::state_machine::{CommandEncoding, WriteName};
+use crate::state_machine::{CommandEncoding, FailedCommand, WriteName};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum NodeRequest {
@@ -65,6 +65,14 @@ pub(crate) enum NodeRequest {
     },
     /// Send the next [`NodeResponse::Answers`] to a batch.
     MoreAnswers(u64),
+    /// Create a restore point, if the node is the primary.
+    CreateRestorePoint {
+        name: String,
+    },
+    /// Compare the states of the replicas, if the node is the primary.
+    Compare,
+    /// Promise not to apply a command that has failed.
+    Skip(Box<FailedCommand>),
 }
 
 impl NodeRequest {
@@ -80,7 +88,9 @@ impl NodeRequest {
             // A core asks for this only as the primary.
             Request::TakeOver => Self::Succeed,
             Request::Fence(fence) => Self::Fence(fence),
-            Request::ForcePrimary(_) | Request::Leave | Request::Close => return None,
+            Request::ForcePrimary(_) | Request::Skip(_) | Request::Leave | Request::Close => {
+                return None;
+            }
         })
     }
 }
@@ -104,11 +114,16 @@ impl Call for NodeRequest {
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
+            | Self::CreateRestorePoint { .. }
             | Self::Fence(_)
             | Self::Change(MemberChange::Rejoin { .. } | MemberChange::Join { .. }) => {
                 Service::NodePeers
             }
-            Self::Change(_) | Self::TakeOver | Self::ForcePrimary(_) => Service::NodeAdmin,
+            Self::Change(_)
+            | Self::TakeOver
+            | Self::ForcePrimary(_)
+            | Self::Compare
+            | Self::Skip(_) => Service::NodeAdmin,
         }
     }
 }
@@ -154,6 +169,8 @@ pub(crate) enum NodeResponse {
         answers: Bytes,
         rest: Option<u64>,
     },
+    /// The primary has hashed its state at this LSN, and the other replicas do the same.
+    Compared(Lsn),
 }
 
 /// Why the removal of a node that is not a member fails.

@@ -20,6 +20,8 @@ use super::read_index::read_index;
 use super::write_batch::{ForwardedWrites, UnsentAnswers};
 use crate::group::admin::report::NodeReport;
 use crate::group::local_node::LocalNode;
+use crate::group::replica::state_mismatch::compare_now;
+use crate::group::storage::archive;
 use crate::node_core::{Input, Request};
 use crate::state_machine::CommandEncoding;
 
@@ -186,6 +188,19 @@ impl NodeRequests {
                     read_index(&replica, limit).await
                 });
             }
+            NodeRequest::Skip(command) => self.pass_to_core(reply, Request::Skip(command)),
+            NodeRequest::CreateRestorePoint { .. } | NodeRequest::Compare
+                if !local.member().is_some_and(|member| member.is_serving()) =>
+            {
+                reply.send(&NodeResponse::NotWritten("it is not the primary".to_owned()));
+            }
+            NodeRequest::CreateRestorePoint { name } => self.respond_later(reply, async move {
+                match archive::create_restore_point(&local, name).await {
+                    Ok(()) => NodeResponse::Changed,
+                    Err(error) => NodeResponse::Refused(error.to_string()),
+                }
+            }),
+            NodeRequest::Compare => self.respond_later(reply, compare_now(local)),
             NodeRequest::Change(change) => self.pass_to_core(reply, Request::Change(change)),
             NodeRequest::Succeed if !is_from_primary(&local, reply.caller()) => {
                 reply.send(&NodeResponse::Refused(

@@ -4,27 +4,36 @@
 //! other nodes get a base backup from it.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use outrigger_archive::internals::restore::{self, is_staged};
-use outrigger_archive::internals::{Archive, ArchiveOptions, ArchiveUrl, Inventory};
-use outrigger_archive::{ArchiveError, ArchiveStatus, Location, Target};
+use outrigger_archive::internals::{
+    Archive, ArchiveOptions, ArchiveUrl, Inventory, ShardPlan, SkippedCommands,
+};
+use outrigger_archive::{ArchiveError, ArchiveStatus, Location, Target, Time};
 use outrigger_replica::Identity;
 use outrigger_replica::internals::DataPart;
 use outrigger_replica::internals::layout::RESTORE;
-use outrigger_wal::DiskError;
 use outrigger_wal::internals::disk::{move_to, remove_all};
+use outrigger_wal::{DiskError, Lsn};
 use serde::Deserialize;
+use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::directory::bootstrap_dir;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::group::Node;
 use crate::group::config::NodeConfig;
 use crate::group::local_node::LocalNode;
-use crate::host::rebuild::OpenStore;
+use crate::group::replica::lifecycle::filtered_store_opener;
+use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
+use crate::handle::Owner;
 use crate::host::{LockedReplica, ReplicaDir, ReplicaHost, ReplicaParts};
+use crate::node_core::ArchiveFault;
+use crate::overload::RETRY_INTERVAL;
+use crate::process::on_runtime;
 use crate::settings::archive::archive_options;
-use crate::state_machine::ReplicatedState;
+use crate::state_machine::{CommandFilter, CommandId, ReplicatedState};
 
 /// Returns the archive that a node writes, with its options.
 pub(crate) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOptions)>, Error> {
@@ -48,11 +57,14 @@ pub(crate) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOption
 
 /// Downloads the initial state of a new group, if `restore` is set. After an interruption, the next
 /// call resumes the download.
-pub(crate) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
+pub(crate) fn stage<S: ReplicatedState>(
+    config: &NodeConfig,
+    options: &Arc<S::Options>,
+) -> Result<(), Error> {
     let dir = &config.data_dir;
     let staging = bootstrap_dir(dir);
 
-    let Some(Restore { from, to, key_file }) = config.restore.clone() else {
+    let Some(restore) = &config.restore else {
         // Bootstrapping an empty group now would hide that the intended state is missing.
         if staging.exists() {
             let advice = "give the option `restore` or `import` again, or remove the directory";
@@ -62,16 +74,10 @@ pub(crate) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
     };
     check_can_restore(dir)?;
 
-    let from = ArchiveUrl::parse(&from).map_err(|cause| ArchiveError::Config(cause.to_string()))?;
-    let archive = Archive::open(&Location { url: from, key_file })?;
-    let plan = Inventory::read(&archive)?.plan(&to)?;
-    let [shard] = plan.shards.as_slice() else {
-        let cause = "the archive has several shards, so only a cluster can be restored from it";
-        return Err(ArchiveError::NotRestorable(cause.to_owned()).into());
-    };
-
-    tracing::info!(time = %plan.time, bytes = shard.bytes(), "restoring from the archive");
-    Ok(restore::stage(&archive, shard, &staging, &**open_store, &[], &mut |_| {})?)
+    let RestorePlan { archive, shard, time, filter } = restore.plan()?;
+    tracing::info!(%time, bytes = shard.bytes(), "restoring from the archive");
+    let open_store = filtered_store_opener::<S>(options, filter);
+    Ok(restore::stage(&archive, &shard, &staging, &*open_store, &[], &mut |_| {})?)
 }
 
 /// Refuses a directory that already holds a state from another source.
@@ -134,6 +140,31 @@ impl Restore {
     pub fn new(Location { url, key_file }: Location, to: Target) -> Self {
         Self { from: url, to, key_file }
     }
+
+    pub(super) fn plan(&self) -> Result<RestorePlan, Error> {
+        let url = ArchiveUrl::parse(&self.from)
+            .map_err(|cause| ArchiveError::Config(cause.to_string()))?;
+        let archive = Archive::open(&Location { url, key_file: self.key_file.clone() })?;
+        let plan = Inventory::read(&archive)?.plan(&self.to)?;
+        let Ok([shard]) = <[ShardPlan; 1]>::try_from(plan.shards) else {
+            let cause = "the archive has several shards, so only a cluster can be restored from it";
+            return Err(ArchiveError::NotRestorable(cause.to_owned()).into());
+        };
+
+        let skipped = archive.skipped_commands()?.0.into_iter();
+        let skipped = skipped.map(|(end, digest)| CommandId { end: Lsn(end), digest });
+        let filter = Arc::new(CommandFilter::default());
+        filter.set(&skipped.collect(), None);
+        Ok(RestorePlan { archive, shard, time: plan.time, filter })
+    }
+}
+
+/// What a [`Restore`] has to read, and which commands it has to skip.
+pub(super) struct RestorePlan {
+    pub(super) archive: Archive,
+    pub(super) shard: ShardPlan,
+    pub(super) time: Time,
+    pub(super) filter: Arc<CommandFilter>,
 }
 
 /// Returns a hash of `restore`, with which the peers check that they agree on the initial state.
@@ -162,11 +193,35 @@ pub(crate) fn open_host(
     Ok(host)
 }
 
-/// Returns why this node cannot archive at present.
-pub(crate) fn trouble(local: &LocalNode) -> Option<String> {
-    let failure =
-        local.member()?.host.archiver()?.status().failure.filter(|failure| !failure.is_over)?;
-    Some(format!("its archive has been failing since {}: {}", failure.since, failure.cause))
+pub(crate) fn fault(host: &ReplicaHost) -> Option<ArchiveFault> {
+    let status = host.archiver()?.status();
+    match status.failure.filter(|failure| !failure.is_over) {
+        Some(failure) => Some(ArchiveFault::Failing(format!(
+            "its archive has been failing since {}: {}",
+            failure.since, failure.cause
+        ))),
+        None => status.restorable_until.is_none().then_some(ArchiveFault::NothingRestorable),
+    }
+}
+
+/// Lets the archive know which commands a restore has to skip.
+pub(crate) fn record_skips(host: &ReplicaHost, filter: &CommandFilter) {
+    let skipped = filter.skipped();
+    if let Some(archiver) = host.archiver().filter(|_| !skipped.is_empty()) {
+        let commands = skipped.into_iter().map(|CommandId { end, digest }| (end.0, digest));
+        archiver.record_skips(SkippedCommands(commands.collect()));
+    }
+}
+
+/// Creates a restore point, if this node is the primary.
+pub(crate) async fn create_restore_point(local: &LocalNode, name: String) -> Result<(), Error> {
+    let Some(archiver) = local.member().and_then(|member| member.host.archiver()) else {
+        return Err(ArchiveError::Config("the node has no archive".to_owned()).into());
+    };
+
+    let max_wait = local.config.write_timeout;
+    let create = move || archiver.create_restore_point(&name, max_wait);
+    Ok(outrigger_archive::internals::detached(create).await?)
 }
 
 impl<S: ReplicatedState> Node<S> {
@@ -182,25 +237,47 @@ impl<S: ReplicatedState> Node<S> {
         holds_data.then(|| archiver.status())
     }
 
-    /// Creates a named restore point at the current state, and returns once it can be restored.
+    /// Creates a named restore point at the current state, and returns once it can be restored. Any
+    /// node accepts this, and forwards it to the primary.
     ///
     /// Needs the feature `archive`.
     ///
     /// # Errors
-    /// This node is not the primary or has no archive, the name is taken, or the archive does not
-    /// catch up within [`NodeConfig::write_timeout`].
+    /// The group has no primary or no archive, the name is taken, or the archive does not catch up
+    /// within [`NodeConfig::write_timeout`].
     pub async fn create_restore_point(&self, name: impl Into<String>) -> Result<(), Error> {
-        let local = &self.shared.local;
-        let Some(archiver) = local.member().and_then(|member| member.host.archiver()) else {
-            return Err(ArchiveError::Config("the node has no archive".to_owned()).into());
-        };
-
+        let shared = &self.shared;
+        let local = &shared.local;
         let name = name.into();
-        let max_wait = local.config.write_timeout;
-        outrigger_archive::internals::detached(move || {
-            archiver.create_restore_point(&name, max_wait)
-        })
-        .await?;
-        Ok(())
+
+        let create = async {
+            let limit = local.config.write_timeout;
+            let deadline = Instant::now() + limit;
+            loop {
+                shared.check_open()?;
+                if local.member().is_some_and(|member| member.is_serving()) {
+                    return create_restore_point(local, name).await;
+                }
+
+                // The primary waits for the first snapshot, and then for the log.
+                let request = NodeRequest::CreateRestorePoint { name: name.clone() };
+                let answer = shared.forwarder.forward(local, &request, deadline + limit * 2, None);
+                let reason = match answer.await {
+                    NodeResponse::Changed => return Ok(()),
+                    NodeResponse::Refused(cause) => {
+                        return Err(Error::new(ErrorKind::Archive, cause));
+                    }
+                    NodeResponse::NotWritten(_) if Instant::now() < deadline => {
+                        sleep(RETRY_INTERVAL).await;
+                        continue;
+                    }
+                    NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason) => reason,
+                    _ => "the primary has sent an unexpected answer".to_owned(),
+                };
+                let message = format!("the restore point was not confirmed: {reason}");
+                return Err(Error::new(ErrorKind::Timeout, message));
+            }
+        };
+        on_runtime(shared.runtime(), std::pin::pin!(create)).await
     }
 }

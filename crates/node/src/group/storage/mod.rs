@@ -2,7 +2,10 @@
 
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 pub(super) mod archive;
+#[cfg(feature = "archive")]
+pub(super) mod backup;
 pub(super) mod directory;
 pub(super) mod encoding;
 pub(super) mod import;
 pub(super) mod migration;
+pub(super) mod skips;

@@ -1,6 +1,7 @@
 //! Replaces the `archive` module when the crate is built without the feature `archive`.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use outrigger_replica::Identity;
 use outrigger_replica::internals::DataPart;
@@ -10,8 +11,9 @@ use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::group::NodeConfig;
 use crate::group::local_node::LocalNode;
-use crate::host::rebuild::OpenStore;
 use crate::host::{LockedReplica, ReplicaDir, ReplicaHost, ReplicaParts};
+use crate::node_core::ArchiveFault;
+use crate::state_machine::{CommandFilter, ReplicatedState};
 
 pub(crate) fn open_host(
     _: &NodeConfig,
@@ -25,11 +27,20 @@ pub(crate) const fn restore_hash(_: &NodeConfig) -> Option<u64> {
     None
 }
 
-pub(crate) const fn trouble(_: &LocalNode) -> Option<String> {
+pub(crate) const fn fault(_: &ReplicaHost) -> Option<ArchiveFault> {
     None
 }
 
-pub(crate) fn stage(config: &NodeConfig, _: &OpenStore) -> Result<(), Error> {
+pub(crate) const fn record_skips(_: &ReplicaHost, _: &CommandFilter) {}
+
+pub(crate) async fn create_restore_point(_: &LocalNode, _name: String) -> Result<(), Error> {
+    Err(Error::refused("the program was built without the feature `archive`"))
+}
+
+pub(crate) fn stage<S: ReplicatedState>(
+    config: &NodeConfig,
+    _: &Arc<S::Options>,
+) -> Result<(), Error> {
     refuse_restore(&config.data_dir)
 }
 

@@ -36,7 +36,7 @@ impl StateMachine for Journal {
     const APPLIES_INLINE: bool = true;
 
     fn apply(&mut self, _: Bytes) -> Self::Reply {
-        let ApplyContext { lsn, epoch, time, is_replay } = ApplyContext::current();
+        let ApplyContext { lsn, epoch, time, is_replay, .. } = ApplyContext::current();
         if !is_replay {
             self.1.push(lsn.0);
         }

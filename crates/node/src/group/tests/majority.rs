@@ -547,10 +547,3 @@ async fn nodes_that_were_named_as_lost_change_nothing_until_they_are_added_again
     let third = open(2).await;
     assert_eq!(third.write(add("a")).await, Ok(3));
 }
-
-#[test]
-fn the_configuration_in_the_guide_is_valid() {
-    let guide = include_str!("../../../../../docs/embedding/groups.md");
-    let block = guide.split("```toml").nth(1).and_then(|rest| rest.split("```").next());
-    toml::from_str::<NodeConfig>(block.unwrap()).unwrap();
-}

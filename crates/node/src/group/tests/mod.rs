@@ -7,10 +7,12 @@ mod api;
 mod archive;
 mod closing;
 mod corruption;
+mod databases;
 #[cfg(feature = "tls")]
 mod distance;
 mod encoding;
 mod external;
+mod failing_commands;
 mod footprint;
 mod healing;
 mod health;
@@ -28,6 +30,7 @@ mod paused_time;
 mod port;
 mod rebuild;
 mod redo;
+mod reference;
 mod reordering;
 #[cfg(feature = "tls")]
 mod secret;

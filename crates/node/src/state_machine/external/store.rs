@@ -50,6 +50,7 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     type Store = ExternalStore<M>;
     type Reader = ();
 
+    const VERSION_OF_STATE: u32 = M::STATE_VERSION;
     const RESTORES_VALUE: bool = true;
     const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
 

@@ -378,7 +378,7 @@ impl Worker {
     ) -> Result<bool, StoreError> {
         let mut has_waited = false;
         while let Err(error) = work(self) {
-            if error.shortage().is_none() {
+            if !error.is_temporary() {
                 return Err(error);
             }
 

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_wal::internals::disk::{Disk, DiskOp};
 use outrigger_wal::internals::{Watermark, recover};
-use outrigger_wal::{Block, DiskError, Error, Lsn, RunningHash, ShardId};
+use outrigger_wal::{Block, DiskError, Error, Lsn, RunningHash};
 
+use super::event_log::EventLog;
 use super::{CallerWrite, DriverState, Shared};
 use crate::core::{Action, Event, Fitness, Input};
 use crate::runtime::Join;
@@ -106,7 +107,12 @@ impl Shared {
     }
 
     fn on_event(self: &Arc<Self>, state: &mut DriverState, event: &Event) {
-        let shard = self.identity.shard;
+        let has_switched_over = || {
+            let handle = self.epoch_handle.lock();
+            handle.as_ref().is_some_and(|it| it.has_switched_over.load(Ordering::Relaxed))
+        };
+        EventLog::new(self.identity.shard, &state.core).write(event, has_switched_over);
+
         match event {
             Event::BecamePrimary { epoch, .. } => {
                 self.links.forget_sent_bytes();
@@ -126,34 +132,21 @@ impl Shared {
                     confirmed: Arc::default(),
                     commit_seconds: self.metrics.commit_seconds.clone(),
                 }));
-                tracing::info!(%shard, ?event, "this replica is the primary");
             }
-            Event::SwitchedOver { epoch, at, to } => {
+            Event::SwitchedOver { .. } => {
                 if let Some(handle) = &*self.epoch_handle.lock() {
                     handle.has_switched_over.store(true, Ordering::Relaxed);
                 }
-                tracing::info!(%shard, %epoch, %at, %to, "this primary has switched over to a \
-                                                          mirror");
             }
             Event::SteppedDown { epoch, .. } => {
-                let mut has_switched_over = false;
-
                 // ORDER: `is_unfit` is set first, because writers read it as soon as the epoch
                 // ends.
                 if let Some(handle) = &*self.epoch_handle.lock() {
                     let is_unfit = state.core.fitness() == Fitness::SteppedDown(*epoch);
                     handle.is_unfit.store(is_unfit, Ordering::Release);
-                    has_switched_over = handle.has_switched_over.load(Ordering::Relaxed);
                 }
 
                 self.end_epoch();
-                if has_switched_over {
-                    tracing::info!(%shard, ?event, "this primary has stepped down with all of its \
-                                                    writes committed");
-                } else {
-                    tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
-                                                    writes are in doubt");
-                }
             }
             Event::Failed { cause, text } => {
                 self.end_epoch();
@@ -161,7 +154,6 @@ impl Shared {
                 state.status_update.failed = Some(text.clone());
                 self.applied.fail(Error::Closed);
                 self.epoch_changes.fail(Error::Closed);
-                tracing::error!(%shard, %text, "this replica has failed and no longer serves");
             }
             Event::JoinedInSync { replica, from, to, shipped_bytes, .. } => {
                 let join = Join {
@@ -171,7 +163,6 @@ impl Shared {
                     stored_bytes: *shipped_bytes,
                     wire_bytes: self.links.take_sent_bytes(*replica),
                 };
-                tracing::info!(%shard, ?join, "a replica joined the in-sync set");
                 state.status_update.last_join = Some(join);
             }
             Event::LeftInSync { replica } => {
@@ -181,40 +172,14 @@ impl Shared {
                 let is_its_join = |join: &mut Join| join.replica == *replica;
                 state.status_update.last_join.take_if(is_its_join);
                 self.status.lock().last_join.take_if(is_its_join);
-                tracing::info!(%shard, %replica, "a replica left the in-sync set");
             }
-            Event::LogTruncated(saved) => {
-                tracing::warn!(%shard, ?saved, "truncated the log at the divergence point; the \
-                                                removed bytes were saved");
-                state.status_update.last_truncation = Some(*saved);
-            }
-            Event::SlotDropped { replica, needs, limit } => {
-                let advice = "if the replica does not return before that log is recycled, \
-                              it will need a rebuild";
-                tracing::warn!(
-                    %shard, %replica, %needs, %limit, advice,
-                    "the log that a replica lacks is no longer retained"
-                );
-            }
-            Event::WritesPaused { replica, limit } => {
-                let advice = "bring the replica back, or remove it from the configuration";
-                tracing::error!(%shard, %replica, %limit, advice, "writes are paused because a \
-                                                                   replica is too far behind");
-            }
-            Event::NeedsBaseBackup { text, .. } => {
+            Event::LogTruncated(saved) => state.status_update.last_truncation = Some(*saved),
+            Event::NeedsBaseBackup { .. } => {
                 // ORDER: a listener reads the status when it gets this event, which may be before
                 // the status of this step is published.
                 self.status.lock().needs_base_backup = state.core.base_backup_need().cloned();
-
-                tracing::warn!(
-                    %shard, %text,
-                    "a replica needs a base backup"
-                );
             }
-            Event::Refused { .. } => {
-                outrigger_net::limited!(tracing::debug!(%shard, ?event, "refused"))
-            }
-            other => log_event(shard, other),
+            _ => {}
         }
     }
 
@@ -229,46 +194,5 @@ impl Shared {
     pub(in crate::runtime) fn notify_listeners(&self, event: Event) {
         self.callbacks.add(Action::Event(event));
         self.callbacks.run();
-    }
-}
-
-/// Logs an event that changes nothing in the runtime.
-fn log_event(shard: ShardId, event: &Event) {
-    match event {
-        Event::Serving { epoch } => tracing::info!(%shard, %epoch, "this primary serves"),
-        Event::Rerouted { replica } => {
-            tracing::info!(
-                %shard, %replica,
-                "the stream to a replica continues at another address"
-            );
-        }
-        Event::ForcedStepDown { epoch, at } => tracing::warn!(
-            %shard, %epoch, %at,
-            "an administrator has promoted another replica by force; commits that it lacks are lost"
-        ),
-        Event::InvalidAck { text } => tracing::warn!(
-            %shard, %text,
-            "a mirror's acknowledgement contradicts its log, and does not count; compare that \
-             mirror with its primary"
-        ),
-        Event::BelowDurableFloor { end, floor } => tracing::warn!(
-            %shard, %end, %floor,
-            "this replica has lost log that was durable, so it cannot be the primary without the \
-             logs of other members; start them"
-        ),
-        Event::ElectionFailed { epoch, reason } => {
-            tracing::warn!(%shard, %epoch, reason, "this replica cannot become the primary");
-        }
-        Event::ReplicaLost { replica, end } => tracing::warn!(
-            %shard, %replica, %end,
-            "a replica has lost log that was durable, and gets it again; check whether its disk \
-             was rolled back, or ignores syncs"
-        ),
-        Event::ForeignNonce { ours, theirs } => outrigger_net::limited!(tracing::warn!(
-            %shard, %ours, %theirs,
-            "two primaries have used one epoch number, so one comes from a copied or older disk; \
-             stop it"
-        )),
-        event => tracing::info!(%shard, ?event, "the state of the log has changed"),
     }
 }

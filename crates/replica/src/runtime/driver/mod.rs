@@ -7,6 +7,7 @@
 //! `actions` carries out what the core requests, and `queries` reads its state.
 
 mod actions;
+mod event_log;
 mod queries;
 
 use std::collections::VecDeque;

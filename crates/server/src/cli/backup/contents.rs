@@ -117,14 +117,12 @@ struct Counts {
 /// Reads every object of the archive, and with `is_deep` also restores every snapshot.
 pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     let archive = source.open()?;
-    if is_deep && !Inventory::read(&archive)?.is_key_value() {
-        return Err(super::not_key_value());
-    }
+    let is_opaque = is_deep && !Inventory::read(&archive)?.is_key_value();
 
     // ORDER: the cluster is asked first, so that the archive is no older than what is expected of
     // it.
     let expected = expected_shards(source)?;
-    let (mut verification, counts) = read_all(&archive, is_deep)?;
+    let (mut verification, counts) = read_all(&archive, is_deep, is_opaque)?;
 
     let lost: Vec<_> = verification.lost().take(MAX_SUSPECTS).collect();
     let missing = unarchived_shards(&verification.sound, &expected);
@@ -140,6 +138,13 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         page.rows("findings", "Corrupt or missing", FINDINGS, rows);
     }
     describe(&mut page, sound);
+    if is_opaque {
+        page.remark(
+            "notes",
+            "the snapshots were assembled and the log was decoded; only the program that wrote \
+             them can open them, with `outrigger::archive::open`",
+        );
+    }
 
     // A new snapshot makes up for lost objects, but not for a shard that the archive lacks.
     let is_repairable = missing.is_empty() && sound.missing_shards().next().is_none();
@@ -166,7 +171,11 @@ fn expected_shards(source: &Source) -> Result<BTreeSet<i32>, Error> {
     Ok(report.layout_shards.iter().map(|shard| shard.0).collect())
 }
 
-fn read_all(archive: &Archive, is_deep: bool) -> Result<(Verification, Counts), Error> {
+fn read_all(
+    archive: &Archive,
+    is_deep: bool,
+    is_opaque: bool,
+) -> Result<(Verification, Counts), Error> {
     let bar = ProgressBar::new_spinner();
     let mut counts = Counts::default();
     let mut verification = outrigger_archive::internals::verify(archive, &mut |bytes| {
@@ -178,8 +187,8 @@ fn read_all(archive: &Archive, is_deep: bool) -> Result<(Verification, Counts), 
     if is_deep {
         bar.set_message("restoring the snapshots");
         let scratch = scratch_dir()?;
-        counts.restores =
-            verification.replay_all(scratch.path(), &outrigger_kv::internals::open_store)?;
+        let open = (!is_opaque).then_some(&outrigger_kv::internals::open_store as _);
+        counts.restores = verification.replay_all(scratch.path(), open)?;
     }
 
     bar.finish_and_clear();

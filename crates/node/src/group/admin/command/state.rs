@@ -1,73 +1,76 @@
-//! The output of `outrigger group state`: a row for each node, and a warning with advice for each
-//! problem of a node or of the whole group.
+//! The output of `group state`: a row for each node, and a warning with advice for each problem of
+//! a node or of the whole group.
 //!
 //! The nodes may disagree, so each is judged against the one with the newest view of the group.
 
 use outrigger_net::internals::rpc::RpcError;
-use outrigger_node::NodeRole;
-use outrigger_node::internals::{GroupState, NodeReport};
-use outrigger_wal::Lsn;
+use outrigger_wal::{InstanceId, Lsn};
+use serde_json::{Value, json};
 
-use super::page::{Cell, Label, Page, Row, UNTITLED};
-use crate::{Error, Verdict};
+use super::output::{Answer, Cell, Row};
+use crate::group::admin::group_state::{GroupState, NodeReport};
+use crate::node_core::NodeRole;
 
 const READ_REPLICA: &str = "read replica";
-const COLUMNS: &[Label] = &[
-    ("Node", "address"),
-    ("Role", "role"),
-    ("Ready", "ready"),
-    ("In sync", "in_sync"),
-    ("Epoch", "epoch"),
-    ("Applied", "applied"),
-    ("Version", "version"),
-];
 
-pub(super) fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
-    let mut rows = Vec::new();
-    let mut warnings = Vec::new();
+/// `program` is how the advice calls these commands, such as `outrigger group`.
+pub(super) fn describe(state: &GroupState, program: &str) -> Answer {
+    let mut answer = Answer::default();
     for (address, report) in &state.nodes {
-        let problem = problem(state, address, report);
-        rows.push(row(state, address, report.as_ref().ok()).bad_if(problem.is_some()));
-        if let Some(problem) = problem {
-            warnings.push(format!("{address} {problem}"));
+        let problem = problem(state, address, report, program);
+        answer
+            .rows
+            .push(Row { is_bad: problem.is_some(), ..row(state, address, report.as_ref().ok()) });
+        answer.warnings.extend(problem.map(|problem| format!("{address} {problem}")));
+    }
+
+    // Starting nodes or forcing a recovery would not get the group past a command that fails.
+    match command_warning(state, program) {
+        Some(warning) => answer.warnings.push(warning),
+        None => {
+            answer.warnings.extend(primary_warning(state, program));
+            answer.warnings.extend(copies_warning(state));
         }
     }
-    warnings.extend(primary_warning(state));
-    warnings.extend(copies_warning(state));
 
-    let mut page = Page::default();
-    page.rows("nodes", UNTITLED, COLUMNS, rows);
     if let Some(group) = state.newest.group() {
-        page.remark("notes", format!("the id of this group is {group}"));
-        page.remark("notes", format!("its `min_in_sync` is {}", state.newest.min_in_sync));
+        answer.notes.push(format!("the id of this group is {group}"));
+        answer.notes.push(format!("its `min_in_sync` is {}", state.newest.min_in_sync));
     }
     if let Some(count) = state.newest.can_lose {
         let nodes = if count == 1 { "node" } else { "nodes" };
-        page.remark("notes", format!("it can lose {count} more {nodes} and still commit"));
+        answer.notes.push(format!("it can lose {count} more {nodes} and still commit"));
     }
     for node in state.reports() {
-        if let Some(reason) = &node.not_compared {
-            page.remark("notes", format!("{}: {reason}", node.address));
-        }
+        // A node that waits has a warning, which also has its copy.
+        let notes = node.conditions.iter().filter(|it| !it.is_fault && node.waiting.is_none());
+        answer.notes.extend(notes.map(|note| format!("{}: {}", node.address, note.message)));
     }
-    for warning in &warnings {
-        page.remark("warnings", warning);
-    }
+    answer
+}
 
-    page.print(json)?;
-    Ok(Verdict::good_if(warnings.is_empty()))
+/// Says if a command keeps every replica from going on.
+fn command_warning(state: &GroupState, program: &str) -> Option<String> {
+    let command = state.reports().find_map(|node| node.failed_command.as_ref())?;
+    state.node_beyond(command).is_none().then(|| {
+        format!(
+            "no replica has applied the command at LSN {}; deploy a corrected program, or see \
+             `{program} skip-command`",
+            command.lsn
+        )
+    })
 }
 
 /// Says why the group has no primary, or could not replace it.
-fn primary_warning(state: &GroupState) -> Option<String> {
+fn primary_warning(state: &GroupState, program: &str) -> Option<String> {
     if state.newest.group().is_none() {
-        let advice = "if they are new, bootstrap a group with `outrigger group init`";
+        let advice = format!("if they are new, bootstrap a group with `{program} init`");
         return Some(format!("these nodes are empty; {advice}"));
     }
 
     let voters = &state.newest.voters;
     let total = voters.len();
-    let force = force_primary_command(state);
+    let force = force_primary_command(state, program);
 
     let reports = voters.iter().filter_map(|address| state.nodes.get(address)?.as_ref().ok());
     let emptied = reports.filter(|node| node.group().is_none()).count();
@@ -95,12 +98,12 @@ fn primary_warning(state: &GroupState) -> Option<String> {
 }
 
 /// Returns the command that forces a recovery without the members that do not answer.
-fn force_primary_command(state: &GroupState) -> String {
+fn force_primary_command(state: &GroupState, program: &str) -> String {
     let members = state.newest.members.iter().map(String::as_str);
     let silent = members.filter(|address| state.reports().all(|node| node.address != *address));
     match silent.collect::<Vec<_>>().join(",") {
-        lost if lost.is_empty() => "`outrigger group force-primary`".to_owned(),
-        lost => format!("`outrigger group force-primary --lost {lost}`"),
+        lost if lost.is_empty() => format!("`{program} force-primary`"),
+        lost => format!("`{program} force-primary --lost {lost}`"),
     }
 }
 
@@ -132,6 +135,7 @@ fn problem(
     state: &GroupState,
     address: &String,
     report: &Result<NodeReport, RpcError>,
+    program: &str,
 ) -> Option<String> {
     let is_member = state.newest.members.contains(address);
     let is_read_replica = state.newest.read_replicas.contains(address);
@@ -146,7 +150,7 @@ fn problem(
             Some(format!("does not answer: {cause}; a bootstrap needs every peer, so start it"))
         }
         Err(cause) => Some(format!(
-            "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \
+            "does not answer: {cause}; start it, or remove it with `{program} remove-node \
              {address}`"
         )),
         Ok(node) if is_of_other_generation(state, node) && is_member => {
@@ -154,7 +158,7 @@ fn problem(
             Some(format!("has not entered this generation: {reason}"))
         }
         Ok(node) if is_of_other_generation(state, node) => Some(format!(
-            "was lost, and has returned; take it back with `outrigger group add-node {address}`"
+            "was lost, and has returned; take it back with `{program} add-node {address}`"
         )),
         Ok(node) if is_foreign(state, node) => Some(format!(
             "belongs to another group, {}, and takes no part in this one; if it should be a \
@@ -163,9 +167,14 @@ fn problem(
         )),
         Ok(NodeReport { trouble: Some(cause), .. }) => Some(format!("needs attention: {cause}")),
         Ok(node) if !is_member && node.group().is_none() => {
-            Some(format!("is not a member; add it with `outrigger group add-node {address}`"))
+            Some(format!("is not a member; add it with `{program} add-node {address}`"))
         }
-        Ok(NodeReport { waiting: Some(reason), .. }) => Some(format!("is waiting: {reason}")),
+        Ok(NodeReport { waiting: Some(reason), conditions, .. }) => {
+            Some(match conditions.iter().find(|condition| condition.kind == "copy") {
+                Some(copy) => format!("is waiting: {reason}; {}", copy.message),
+                None => format!("is waiting: {reason}"),
+            })
+        }
         Ok(_) if !is_member => {
             Some("is not a member; shut it down if it was removed, or else add it".to_owned())
         }
@@ -177,8 +186,19 @@ fn problem(
             Some("is not in sync; it catches up by itself".to_owned())
         }
         Ok(node) if !node.readiness.is_ready() => Some(format!("is not ready: {}", node.readiness)),
-        Ok(_) => None,
+        Ok(node) => due_migration(state, node).map(|reason| format!("has to migrate: {reason}")),
     }
+}
+
+/// Returns why a migration has not run on a node, although no upgrade is missing. Until then it is
+/// no problem, or a rolling upgrade that waits for a healthy group would never go on.
+fn due_migration<'a>(state: &GroupState, node: &'a NodeReport) -> Option<&'a str> {
+    let migrations = |node: &NodeReport| node.program.as_ref().map(|program| program.migrations);
+    let mut replicas = state.reports().filter(|other| other.role != NodeRole::Witness);
+    let is_due = replicas.all(|other| migrations(other) == migrations(node));
+
+    let pending = node.conditions.iter().find(|it| is_due && it.kind == "pending_migration")?;
+    Some(&pending.message)
 }
 
 /// Returns whether a node belongs to another group, or to another generation of this one.
@@ -216,20 +236,41 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
     // Only a node that holds data is listed among the replicas.
     let replica = state.newest.replicas.get(address).copied();
     let in_sync = match replica {
-        None => Cell::DASH,
-        Some(_) if role == READ_REPLICA => Cell::DASH,
-        Some(_) if is_empty => false.into(),
-        Some(in_sync) => Cell::or_missing(in_sync, "unknown"),
+        None => Cell::missing("-"),
+        Some(_) if role == READ_REPLICA => Cell::missing("-"),
+        Some(_) if is_empty => Cell::flag(Some(false)),
+        Some(in_sync) => Cell::flag(in_sync),
     };
-    let applied = report.filter(|_| replica.is_some()).map(|node| Cell::Lsn(Lsn(node.applied)));
+    let applied = report.filter(|_| replica.is_some()).map(|node| node.applied);
+    let program = report.and_then(|node| node.program.as_ref());
 
-    Row::new([
-        address.into(),
-        role.into(),
-        Cell::or_missing(is_ready, "unknown"),
-        in_sync,
-        Cell::or_dash(report.map(|node| node.epoch)),
-        Cell::or_dash(applied),
-        Cell::or_dash(report.map(|node| node.version.as_str())),
-    ])
+    let columns = vec![
+        ("Node", "address", Cell::of(Some(address))),
+        ("Role", "role", Cell::of(Some(role))),
+        ("Ready", "ready", Cell::flag(is_ready)),
+        ("In sync", "in_sync", in_sync),
+        ("Epoch", "epoch", Cell::of(report.map(|node| node.epoch))),
+        (
+            "Applied",
+            "applied",
+            Cell { json: json!(applied), ..Cell::of(applied.map(|at| Lsn(at).to_string())) },
+        ),
+        ("Version", "version", Cell::of(report.map(|node| &node.version))),
+        ("Build", "build", Cell::of(program.and_then(|program| program.build.as_ref()))),
+        (
+            "Command version",
+            "command_version",
+            Cell::of(program.map(|program| program.command_version)),
+        ),
+        ("Schema", "schema_version", Cell::of(report.and_then(|node| node.schema_version))),
+    ];
+
+    // The metrics of a primary name its mirrors by their instances.
+    let details: Vec<(_, Value)> = vec![
+        ("instance", json!(report.map(|node| InstanceId(node.instance).to_string()))),
+        ("state_version", json!(program.map(|program| program.state_version))),
+        ("migrations", json!(program.map(|program| program.migrations))),
+        ("conditions", json!(report.map(|node| &node.conditions))),
+    ];
+    Row { columns, details, is_bad: false }
 }
