@@ -726,6 +726,28 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
 }
 
 #[test]
+fn sessions_share_a_snapshot_until_the_last_one_ends() {
+    let mut primary = filled(20);
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+
+    // The state changes before each request, so a new snapshot has a new LSN.
+    let open = |source: &mut TransferServer, primary: &mut Primary, target| {
+        primary.put("key", b"value");
+        match source.answer(Micros(0), CONNECTION, primary, &open_request(target)) {
+            TransferResponse::BackupOpened(opened) => opened.state_lsn,
+            other => panic!("{other:?}"),
+        }
+    };
+    let first = open(&mut source, &mut primary, 1);
+    assert_eq!(open(&mut source, &mut primary, 2), first);
+    assert!(primary.store.applied() > first);
+
+    source.connection_closed(Micros(0), CONNECTION);
+    source.expire(Micros(3_600_000_000), &mut primary);
+    assert_eq!(open(&mut source, &mut primary, 3), primary.store.applied());
+}
+
+#[test]
 fn a_session_lives_as_long_as_its_latest_connection() {
     const DAY: u64 = 86_400_000_000;
     let mut primary = filled(20);
