@@ -4,6 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) const CREATE: &str =
+    "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL) STRICT";
+pub(crate) const INSERT: &str = "INSERT INTO accounts VALUES ($1, $2)";
+pub(crate) const TAKE: &str = "UPDATE accounts SET balance = balance - $1 WHERE id = $2";
+pub(crate) const GIVE: &str = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
+pub(crate) const SELECT: &str = "SELECT balance FROM accounts ORDER BY id";
+
 /// The number of accounts.
 pub(crate) const ACCOUNTS: u32 = 1_000;
 /// The first balance of each account.

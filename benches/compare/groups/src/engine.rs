@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use futures_util::future::BoxFuture;
 
 use crate::accounts::{Accounts, Transfer};
-use crate::ours;
 use crate::raft::{self, DirectLog, LogStore};
+use crate::table::Table;
+use crate::{ours, ours_sqlite};
 
 /// Any error; it ends the run.
 pub(crate) type AnyError = Box<dyn Error + Send + Sync>;
@@ -40,6 +41,11 @@ pub(crate) trait Group: Send + Sync {
 
     /// Returns the accounts with all transfers that have returned.
     fn accounts(&self) -> BoxFuture<'_, Result<Accounts, AnyError>>;
+
+    /// Returns the table for inserts and reads, if the engine has SQL.
+    fn table(&self) -> Option<&dyn Table> {
+        None
+    }
 }
 
 type Starting = BoxFuture<'static, Result<Box<dyn Group>, AnyError>>;
@@ -76,11 +82,23 @@ pub(crate) static ENGINES: &[Kind] = &[
         is_single_threaded: true,
         start: |at| Box::pin(raft::start(at, LogStore::open)),
     },
+    Kind {
+        name: "outrigger-sqlite",
+        is_single_threaded: false,
+        start: |at| Box::pin(ours_sqlite::start(at)),
+    },
     #[cfg(feature = "hiqlite")]
     Kind {
         name: "hiqlite",
         is_single_threaded: false,
-        start: |at| Box::pin(crate::sqlite::start(at)),
+        start: |at| Box::pin(crate::sqlite::start(at, hiqlite::LogSync::Immediate)),
+    },
+    // Its default acknowledges a write before the log is synced.
+    #[cfg(feature = "hiqlite")]
+    Kind {
+        name: "hiqlite-unsynced",
+        is_single_threaded: false,
+        start: |at| Box::pin(crate::sqlite::start(at, hiqlite::NodeConfig::default().wal_sync)),
     },
 ];
 

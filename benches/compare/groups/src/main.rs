@@ -7,10 +7,12 @@ mod accounts;
 mod engine;
 mod load;
 mod ours;
+mod ours_sqlite;
 mod raft;
 mod server;
 #[cfg(feature = "hiqlite")]
 mod sqlite;
+mod table;
 mod turns;
 
 use std::path::{Path, PathBuf};
@@ -19,6 +21,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use engine::{AnyError, ENGINES, Kind, Place};
+use load::Work;
 use serde_json::json;
 
 /// Measures replicated transfers between accounts of several engines in turns.
@@ -32,6 +35,9 @@ struct Args {
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16,128,1024")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     writers: Vec<u64>,
+    /// What the clients do
+    #[arg(long, value_enum, default_value_t = Work::Transfers)]
+    work: Work,
     /// Compare only these engines
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     engines: Vec<String>,
@@ -77,7 +83,8 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<(), AnyError> {
     let engines = if args.engines.is_empty() {
-        ENGINES.iter().collect()
+        let has_sql = |kind: &&Kind| kind.name.ends_with("sqlite") || kind.name.contains("hiqlite");
+        ENGINES.iter().filter(|kind| args.work == Work::Transfers || has_sql(kind)).collect()
     } else {
         args.engines.iter().map(|name| find(name)).collect::<Result<Vec<_>, _>>()?
     };
@@ -89,7 +96,8 @@ fn run(args: &Args) -> Result<(), AnyError> {
 
     let mut cases = Vec::new();
     for &writers in &args.writers {
-        let results = turns::measure(writers, &engines, args.rounds, args.seconds, dir.path())?;
+        let results =
+            turns::measure(args.work, writers, &engines, args.rounds, args.seconds, dir.path())?;
         if !args.json {
             results.print();
         }
@@ -142,7 +150,7 @@ fn turn(args: &Args, engine: &str, dir: &Path) -> Result<(), AnyError> {
     let followers = (1..Place::NODES).map(|number| spawn_follower(kind, dir, &host, number));
     let followers = followers.collect::<Result<Vec<_>, _>>()?;
     let group = runtime.block_on((kind.start)(place))?;
-    let figures = runtime.block_on(load::turn(group.into(), writers, time))?;
+    let figures = runtime.block_on(load::turn(group.into(), args.work, writers, time))?;
     println!("{}", serde_json::to_string(&figures)?);
 
     // The files are removed next, so an orderly shutdown would only take time.

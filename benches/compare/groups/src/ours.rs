@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use outrigger::{Node, NodeConfig, NodeStatus, ReadLevel, StateMachine};
+use outrigger::{Node, NodeConfig, NodeStatus, ReadLevel, ReplicatedState, StateMachine};
 use tokio::time::timeout;
 
 use crate::accounts::{Accounts, Transfer};
@@ -21,12 +21,18 @@ impl StateMachine for Accounts {
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn start(place: Place) -> Result<Box<dyn Group>, AnyError> {
+    Ok(Box::new(open::<Accounts>(place).await?))
+}
+
+pub(crate) async fn open<S: ReplicatedState<Options = ()>>(
+    place: Place,
+) -> Result<Node<S>, AnyError> {
     let peers = place.addresses(7401);
     let config =
         NodeConfig::new(&place.dir, &peers[place.number], &peers).with_init(place.is_leader());
-    let node = Node::<Accounts>::open(config).await?;
+    let node = Node::<S>::open(config).await?;
     if !place.is_leader() {
-        return Ok(Box::new(node));
+        return Ok(node);
     }
 
     let mut status = node.status();
@@ -37,7 +43,7 @@ pub(crate) async fn start(place: Place) -> Result<Box<dyn Group>, AnyError> {
         node.switch_over(node.address()).await?;
     }
     timeout(START_LIMIT, node.primary()).await??;
-    Ok(Box::new(node))
+    Ok(node)
 }
 
 impl Group for Node<Accounts> {

@@ -1,4 +1,4 @@
-//! hiqlite: SQLite on three nodes, with a log that is synced before a write counts.
+//! hiqlite: SQLite on three nodes, with or without a sync of its log before a write counts.
 
 use std::time::Duration;
 
@@ -6,13 +6,11 @@ use futures_util::future::BoxFuture;
 use hiqlite::{Client, LogSync, Node, NodeConfig, Param, Row};
 use tokio::time::{sleep, timeout};
 
-use crate::accounts::{ACCOUNTS, Accounts, DEPOSIT, Transfer};
+use crate::accounts::{self, ACCOUNTS, Accounts, DEPOSIT, GIVE, TAKE, Transfer};
 use crate::engine::{AnyError, Group, Place};
+use crate::table::{self, Table};
 
-const TAKE: &str = "UPDATE accounts SET balance = balance - $1 WHERE id = $2";
-const GIVE: &str = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
-
-pub(crate) async fn start(place: Place) -> Result<Box<dyn Group>, AnyError> {
+pub(crate) async fn start(place: Place, wal_sync: LogSync) -> Result<Box<dyn Group>, AnyError> {
     let addresses = place.addresses(7411).into_iter().zip(place.addresses(7421));
     let nodes =
         (1..).zip(addresses).map(|(id, (addr_raft, addr_api))| Node { id, addr_raft, addr_api });
@@ -23,7 +21,7 @@ pub(crate) async fn start(place: Place) -> Result<Box<dyn Group>, AnyError> {
         listen_addr_api: place.host.clone().into(),
         listen_addr_raft: place.host.clone().into(),
         data_dir: place.dir.display().to_string().into(),
-        wal_sync: LogSync::Immediate,
+        wal_sync,
         secret_raft: "only on loopback".to_owned(),
         secret_api: "only on loopback".to_owned(),
         ..NodeConfig::default()
@@ -45,11 +43,10 @@ pub(crate) async fn start(place: Place) -> Result<Box<dyn Group>, AnyError> {
         return Err("another node has become the leader".into());
     }
 
-    let table = "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL) STRICT";
-    client.execute(table, Vec::new()).await?;
+    client.execute(table::CREATE, Vec::new()).await?;
+    client.execute(accounts::CREATE, Vec::new()).await?;
 
-    let insert = "INSERT INTO accounts VALUES ($1, $2)";
-    let rows = (0..ACCOUNTS).map(|id| (insert, parameters(id.into(), DEPOSIT)));
+    let rows = (0..ACCOUNTS).map(|id| (accounts::INSERT, parameters(id.into(), DEPOSIT)));
     for row in client.txn(rows).await? {
         row?;
     }
@@ -77,9 +74,36 @@ impl Group for Client {
 
     fn accounts(&self) -> BoxFuture<'_, Result<Accounts, AnyError>> {
         Box::pin(async move {
-            let all = "SELECT balance FROM accounts ORDER BY id";
-            let balances: Vec<Balance> = self.query_consistent_map(all, Vec::new()).await?;
+            let balances: Vec<Balance> =
+                self.query_consistent_map(accounts::SELECT, Vec::new()).await?;
             Ok(Accounts(balances.into_iter().map(|Balance(balance)| balance).collect()))
+        })
+    }
+
+    fn table(&self) -> Option<&dyn Table> {
+        Some(self)
+    }
+}
+
+impl Table for Client {
+    fn insert(&self, id: i64) -> BoxFuture<'_, Result<(), AnyError>> {
+        Box::pin(async move {
+            self.execute(table::INSERT, vec![id.into(), table::body(id).into()]).await?;
+            Ok(())
+        })
+    }
+
+    fn select(&self, id: i64) -> BoxFuture<'_, Result<String, AnyError>> {
+        Box::pin(async move {
+            let mut rows = self.query_consistent(table::SELECT, vec![id.into()]).await?;
+            Ok(rows.first_mut().ok_or("a row is missing")?.get("body"))
+        })
+    }
+
+    fn count(&self) -> BoxFuture<'_, Result<i64, AnyError>> {
+        Box::pin(async move {
+            let mut rows = self.query_consistent(table::COUNT, Vec::new()).await?;
+            Ok(rows.first_mut().ok_or("the count is missing")?.get("number"))
         })
     }
 }

@@ -6,11 +6,12 @@ use std::process::{Command, Stdio};
 use serde::Serialize;
 
 use crate::engine::{AnyError, Kind};
-use crate::load::Figures;
+use crate::load::{Figures, Work};
 
 /// The results of one case.
 #[derive(Serialize)]
 pub(crate) struct Results {
+    work: Work,
     writers: u64,
     engines: Vec<EngineResult>,
 }
@@ -32,6 +33,7 @@ struct EngineResult {
 
 /// Measures a case. In each round every engine has one turn, and another engine begins.
 pub(crate) fn measure(
+    work: Work,
     writers: u64,
     engines: &[&'static Kind],
     rounds: u32,
@@ -43,7 +45,7 @@ pub(crate) fn measure(
         for number in 0..engines.len() {
             let at = (round + number) % engines.len();
             let engine = engines[at];
-            let figures = run_turn(engine, writers, seconds, dir)
+            let figures = run_turn(engine, work, writers, seconds, dir)
                 .map_err(|error| format!("{}: {error}", engine.name))?;
             figures_by_engine[at].push(figures);
         }
@@ -52,14 +54,21 @@ pub(crate) fn measure(
     let first = figures_by_engine.first().cloned().unwrap_or_default();
     let results =
         engines.iter().zip(&figures_by_engine).map(|(engine, turns)| result(engine, turns, &first));
-    Ok(Results { writers, engines: results.collect() })
+    Ok(Results { work, writers, engines: results.collect() })
 }
 
 /// Runs one turn in a process of its own, so that no engine is left running during another's turn.
-fn run_turn(engine: &Kind, writers: u64, seconds: u32, dir: &Path) -> Result<Figures, AnyError> {
+fn run_turn(
+    engine: &Kind,
+    work: Work,
+    writers: u64,
+    seconds: u32,
+    dir: &Path,
+) -> Result<Figures, AnyError> {
     let dir = tempfile::tempdir_in(dir)?;
     let output = Command::new(std::env::current_exe()?)
         .args(["--turn", engine.name, "--writers", &writers.to_string()])
+        .args(["--work", &format!("{work:?}").to_lowercase()])
         .args(["--seconds", &seconds.to_string(), "--dir"])
         .arg(dir.path())
         .stderr(Stdio::inherit())
@@ -88,10 +97,10 @@ fn result(engine: &Kind, turns: &[Figures], first: &[Figures]) -> EngineResult {
 impl Results {
     pub(crate) fn print(&self) {
         let first = self.engines.first().map_or("", |first| first.engine);
-        println!("{} writers", self.writers);
+        println!("{:?} from {} clients", self.work, self.writers);
         for result in &self.engines {
             println!(
-                "    {:<18} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   \
+                "    {:<18} {:>8.0}/s   p50 {:>7.0} us   p99 {:>7.0} us   \
                  longest {:>7.0} us   {first}: {:.2} times",
                 result.engine,
                 result.writes_per_s,
