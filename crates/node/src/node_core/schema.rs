@@ -3,7 +3,8 @@
 //!
 //! - **Logged migrations.** The primary logs those that every replica's program has. Writes wait
 //!   from the moment at which a migration is due, so that its trial sees the data that it will meet.
-//! - **Local migrations.** The nodes take turns, and the primary switches over before its own.
+//! - **Local migrations.** The nodes take turns, and the primary switches over before its own,
+//!   unless no mirror has the same state.
 //! - **Conversions.** A program that raises its `STATE_VERSION` may change the database in `open`,
 //!   which happens at another LSN on each node. A mirror that was converted at another LSN than its
 //!   primary may differ from it, so it takes its turn to be rebuilt.
@@ -59,7 +60,7 @@ pub(super) struct SchemaWatch {
     /// The later of the two LSNs, if they differ.
     pub(super) differs_at: Option<Lsn>,
     has_claimed: bool,
-    is_job_running: bool,
+    pub(super) is_job_running: bool,
     pause: Duration,
 }
 
@@ -224,6 +225,11 @@ impl NodeCore {
             && self.migration_failure.is_none()
             && self.replica().is_some_and(|replica| replica.is_serving);
 
+        // A primary logs nothing before its own local migration, so nothing is due on a mirror.
+        if find_instance(others, config.primary).is_some_and(|primary| primary.turn.is_some()) {
+            agreed = agreed.min(schema.version);
+        }
+
         let Some(watch) = self.schema_watch() else { return };
         watch.agreed = Some(agreed);
         watch.laggards = laggards;
@@ -267,8 +273,11 @@ impl NodeCore {
         let has_claimed = |node: &&Description| node.turn == Some(Turn::Claimed);
         let rival = others.values().filter(has_claimed).map(|node| &node.address).min();
 
-        let members = config.members().filter(|member| *member != me);
-        if replica.is_serving && members.count() > 0 {
+        // A state mismatch can last, so the primary does not wait for such a mirror to take over.
+        let may_take_over = |member| {
+            member != me && !find_instance(others, member).is_some_and(|it| it.differs_from_primary)
+        };
+        if replica.is_serving && config.members().any(may_take_over) {
             // A mirror that still wants its turn counts as troubled, and is not chosen.
             if rival.is_none() {
                 self.begin_outgoing_switchover(Urgency::MayStay);

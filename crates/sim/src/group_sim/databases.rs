@@ -5,6 +5,7 @@
 
 use outrigger_node::internals::node_core::SkipRecord;
 use outrigger_node::internals::{CommandId, FailedCommand};
+use outrigger_node::{NodeStatus, StateMismatch};
 use outrigger_replica::CommitStatus;
 use outrigger_replica::internals::{ReplicaCore, commit_status};
 use outrigger_wal::{Epoch, Lsn, Micros};
@@ -81,9 +82,14 @@ impl GroupSim {
         copy.local_done = local_done;
     }
 
-    pub(super) fn has_unready_node(&self) -> bool {
-        let is_ready =
-            |node| self.node_core(node).is_some_and(|it| it.status().readiness.is_ready());
-        !self.present_nodes().all(is_ready)
+    /// Returns whether a rolling upgrade has to wait. A node with a wrong state may never be ready.
+    pub(super) fn has_starting_node(&self) -> bool {
+        let has_started = |status: &NodeStatus| match status.state_mismatch {
+            None | Some(StateMismatch::Converted { .. }) => status.readiness.is_ready(),
+            Some(_) => true,
+        };
+        !self
+            .present_nodes()
+            .all(|node| self.node_core(node).is_some_and(|it| has_started(it.status())))
     }
 }

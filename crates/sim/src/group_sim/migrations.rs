@@ -49,7 +49,7 @@ impl GroupSim {
             let node = old.swap_remove(self.faults.index(old.len()));
             self.upgrade(node, count, state_version);
             if !old.is_empty() && self.faults.chance_per_mille(800) {
-                self.run_while(RESTART_TIME, Self::has_unready_node);
+                self.run_while(RESTART_TIME, Self::has_starting_node);
             }
         }
 
@@ -94,18 +94,14 @@ impl GroupSim {
         let mut replicas = replicas.filter_map(|replica| self.node_of(replica.instance));
         let primary = &self.control.nodes[self.node_of(config.primary)?].database;
 
-        // A mirror that the others cannot spare keeps its state, and reports the mismatch.
-        let can_spare = config.members().count() > config.election_quorum();
         replicas.find(|node| {
             let Some(schema) = self.schema_of(*node).filter(|_| self.core(*node).is_some()) else {
                 return true;
             };
-            let may_differ = !can_spare
-                && self.node_core(*node).is_some_and(|core| core.status().state_mismatch.is_some());
             schema.version < count
                 || schema.has_local_work
                 || schema.running.is_some()
-                || (schema.converted_at != primary.converted_at && !may_differ)
+                || schema.converted_at != primary.converted_at
         })
     }
 

@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use outrigger_archive::{Location, Target};
+use outrigger_node::internals::GroupState;
 use outrigger_node::{Backup, ErrorKind, PendingMigration, Restore, WaitingFor};
+use outrigger_testkit::TIMEOUT;
 
 use super::*;
 
@@ -124,6 +126,49 @@ fn the_first_request_after_the_upgrade_of_a_lone_node_sees_the_new_schema() {
     assert_eq!(write(&node, "INSERT INTO users (since) VALUES (1) RETURNING since").unwrap(), "1");
     wait_for_schema(&node, 3);
     assert_eq!(read(&node, INDEXES), "by_name");
+}
+
+#[test]
+fn a_primary_whose_only_mirror_differs_runs_its_local_migration_itself() {
+    struct Indexed;
+    impl Release for Indexed {
+        const MIGRATIONS: &'static [Migration] = &[
+            CREATE,
+            Migration::index("CREATE INDEX by_name ON users (name)"),
+            Migration::sql("ALTER TABLE users ADD COLUMN since"),
+        ];
+    }
+
+    let site = Site::new(2);
+    let mut old = site.bootstrap::<First>();
+    write(&old[0], ADD_USER).unwrap();
+    old.iter().for_each(wait_until_ready);
+    let primary = old.iter().position(is_primary).unwrap();
+    let mirror = 1 - primary;
+
+    // Two replicas have no majority that could say which state is right.
+    assert_eq!(read(&old[mirror], "SELECT name FROM users"), "x");
+    let file = site.path().join(format!("{mirror}/store/state.sqlite3"));
+    let db = Connection::open(file).unwrap();
+    db.execute("UPDATE users SET name = 'changed'", []).unwrap();
+    drop(db);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let state = GroupState::read(&site.peers, None).await.unwrap();
+        state.compare(TIMEOUT).await.unwrap();
+    });
+    eventually("the mirror differs", || old[mirror].status().borrow().state_mismatch.is_some());
+
+    old.remove(mirror).blocking().shutdown().unwrap();
+    old.remove(0).blocking().shutdown().unwrap();
+    let nodes = [primary, mirror].map(|index| site.open::<Indexed>(index));
+
+    wait_for_schema(&nodes[0], 3);
+    assert!(is_primary(&nodes[0]));
+    assert_eq!(read(&nodes[0], INDEXES), "by_name");
+    assert_eq!(read(&nodes[0], "SELECT name FROM users"), "x");
+    eventually("the mirror has migrated", || nodes[1].status().borrow().schema_version == Some(3));
 }
 
 #[test]
