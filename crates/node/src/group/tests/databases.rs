@@ -4,15 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use outrigger_replica::{ReadLevel, StoreError};
+use outrigger_replica::{ReadLevel, StateStore, StoreError};
 use outrigger_testkit::{TIMEOUT, eventually_async};
+use outrigger_wal::Lsn;
 use parking_lot::RwLock;
 
 use super::{Group, bootstrap_config, wait_for_ready, wait_for_status};
 use crate::group::{Node, NodeConfig};
 use crate::node_core::{ArchiveFault, Condition};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
-use crate::state_machine::{CopyStep, NodeEntries, OnDisk, OnDiskStateMachine};
+use crate::state_machine::{CopyStep, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 
 /// A call that counts itself, and that waits while the test holds the lock.
 #[derive(Default)]
@@ -196,6 +197,35 @@ async fn neither_a_start_nor_a_shutdown_waits_for_a_check() {
     let mirror = reopening.await.unwrap().unwrap();
     assert_eq!(mirror.read(ReadLevel::Linearizable, |state| state.0.balance(1)).await.unwrap(), 5);
     assert_eq!(slow.verify.count.load(SeqCst), 1);
+}
+
+#[test]
+fn a_check_outlasts_as_much_log_as_the_database_is_large() {
+    const MIB: u64 = 1 << 20;
+
+    for (database_bytes, log_bytes, expected) in [
+        (0, 200 * MIB, Ok(())),
+        (0, 300 * MIB, Err(StoreError::Cancelled)),
+        (4_000 * MIB, 3_000 * MIB, Ok(())),
+        (4_000 * MIB, 5_000 * MIB, Err(StoreError::Cancelled)),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let calls = Arc::new(Calls::default());
+        let store = OnDiskStore::<Watched<0>>::open(dir.path(), &calls).unwrap();
+        let sparse = std::fs::File::create(dir.path().join("pages")).unwrap();
+        sparse.set_len(database_bytes).unwrap();
+
+        // The log grows at the first look at the check, which may end only at the second.
+        let mut held = Some(calls.verify.hold());
+        let checked = store.verify(&mut |_| {
+            if store.applied() == Lsn(log_bytes) {
+                held = None;
+            }
+            store.advance(Lsn(log_bytes));
+            true
+        });
+        assert_eq!(checked, expected, "{database_bytes} {log_bytes}");
+    }
 }
 
 #[tokio::test]

@@ -15,9 +15,9 @@ use super::entries::{history_of, mark_of};
 use super::{OnDiskStateMachine, OnDiskStore, abandoned};
 use crate::state_machine::file_snapshot::{Listing, SnapshotDir};
 
-/// A check of the live database is given up after this much log. It holds a read transaction, and a
-/// database cannot reuse its journal meanwhile.
-const MAX_LOG_DURING_CHECK: u64 = 256 << 20;
+/// A check holds a read transaction, and a database cannot reuse its journal meanwhile. So it is given
+/// up after as much log as the database is large, but never sooner than after this much.
+const LEAST_LOG_FOR_CHECK: u64 = 256 << 20;
 
 /// How far a copy of the state has come, on the node that supplies it or on one that fetches it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -141,15 +141,16 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         };
 
         let began_at = self.applied();
-        let is_too_long = || self.applied().since(began_at) > MAX_LOG_DURING_CHECK;
+        let max_log_bytes = bytes_in(&self.dir).max(LEAST_LOG_FOR_CHECK);
+        let is_too_long = || self.applied().since(began_at) > max_log_bytes;
         let checked = abandoned::run(&self.dir, self.lock.as_ref(), work, || {
             !self.is_closing.load(Ordering::Relaxed) && !is_too_long() && keep_going(0)
         });
 
         if checked == Err(StoreError::Cancelled) && is_too_long() {
             tracing::warn!(
-                "a check of the database was given up, because its journal would have grown too \
-                 much; each copy is still checked in full"
+                "a check of the database was given up, because the log has grown faster than the \
+                 check could read; it is repeated later"
             );
         }
         keep_going(checked?);
@@ -157,11 +158,14 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     }
 }
 
-fn progress_in(copy: &Path, checking: &Checking) -> CopyProgress {
-    let files = Listing::within(copy).unwrap_or_default().files;
-    let sizes = files.iter().filter_map(|name| copy.join(name).metadata().ok());
-    let bytes = sizes.map(|metadata| metadata.len()).sum();
+fn bytes_in(dir: &Path) -> u64 {
+    let files = Listing::within(dir).unwrap_or_default().files;
+    let sizes = files.iter().filter_map(|name| dir.join(name).metadata().ok());
+    sizes.map(|metadata| metadata.len()).sum()
+}
 
+fn progress_in(copy: &Path, checking: &Checking) -> CopyProgress {
+    let bytes = bytes_in(copy);
     if checking.has_begun.load(Ordering::Relaxed) {
         let done_bytes = checking.bytes.load(Ordering::Relaxed).min(bytes);
         CopyProgress { step: CopyStep::Checking, done_bytes, total_bytes: Some(bytes) }
