@@ -46,9 +46,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// fn main() -> std::process::ExitCode {
 ///     match Program::parse() {
 ///         Program::Group(command) => command.run(),
-///         Program::Serve(node) => unimplemented!("open a node with {node:?}"),
+///         Program::Serve(node) => serve(node),
 ///     }
 /// }
+/// # fn serve(_: NodeArgs) -> std::process::ExitCode { std::process::ExitCode::SUCCESS }
 /// ```
 #[derive(Debug, Args)]
 #[command(about = "Administer a group of nodes", long_about = None)]
