@@ -68,7 +68,7 @@ impl MigrationRecord {
 }
 
 /// Returns the time and the contents of a record, for an administrator.
-pub(super) fn describe<S: ReplicatedState>(record: &Record) -> (Option<u64>, String) {
+pub(super) fn describe<S: ReplicatedState + ?Sized>(record: &Record) -> (Option<u64>, String) {
     if let Some(MigrationRecord { stamp, to }) = MigrationRecord::decode(&record.body) {
         return (Some(stamp.micros), format!("the migration to schema version {to}"));
     }

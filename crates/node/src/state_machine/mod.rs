@@ -143,7 +143,7 @@ pub trait StateMachine:
 /// A state that a node replicates: a [`StateMachine`], an [`OnDiskStateMachine`] as [`OnDisk`], an
 /// [`ExternalStateMachine`] as [`External`], or any [`StateStore`] as an [`Engine`](crate::Engine).
 /// Embedders do not implement it.
-pub trait ReplicatedState: Sized + 'static {
+pub trait ReplicatedState: 'static {
     /// A change.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command.
