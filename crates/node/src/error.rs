@@ -24,7 +24,7 @@ use crate::shortage::shortage_of;
 /// [`Error::downcast_ref`].
 ///
 /// Two errors are equal if their kinds and messages are.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
     message: String,
@@ -37,6 +37,13 @@ impl Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let separator = if self.advice.is_empty() { "" } else { "; " };
         write!(f, "{}{separator}{}", self.message, self.advice)
+    }
+}
+
+/// Shows the message and the kind, because this is how an error that `main` returns is printed.
+impl std::fmt::Debug for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{self} ({:?})", self.kind)
     }
 }
 
@@ -209,7 +216,11 @@ impl Error {
     /// Says in which directory another error has occurred.
     pub fn at(dir: impl AsRef<Path>, error: impl Into<Self>) -> Self {
         let error = error.into();
-        Self { message: format!("{}: {}", dir.as_ref().display(), error.message), ..error }
+        let prefix = format!("{}: ", dir.as_ref().display());
+
+        // Some errors of a store name their directory themselves.
+        let message = error.message.strip_prefix(&prefix).unwrap_or(&error.message);
+        Self { message: format!("{prefix}{message}"), ..error }
     }
 
     /// A path does not hold what it should.

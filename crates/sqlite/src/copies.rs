@@ -54,9 +54,9 @@ pub(crate) fn import(from: &Path, dir: &Path) -> Result<(), StoreError> {
     let file = dir.join(FILE_NAME);
 
     // SQLite keeps the journals beside the file that a link leads to.
-    let from = from.canonicalize().map_err(|cause| {
-        StoreError::other(format_args!("{}: {cause}; give the database's file", from.display()))
-    })?;
+    let from = from
+        .canonicalize()
+        .map_err(|cause| StoreError::other(format_args!("{cause}; give the database's file")))?;
 
     for suffix in ["", "-wal", "-journal"] {
         let source = companion(&from, suffix);

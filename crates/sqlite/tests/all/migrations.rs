@@ -112,7 +112,13 @@ fn a_migration_runs_at_one_point_of_the_log_once_every_node_has_it() {
 
     new.pop().unwrap().blocking().shutdown().unwrap();
     let downgraded = TestNode::<First>::open_blocking(config(0));
-    assert_eq!(downgraded.unwrap_err().kind(), ErrorKind::NewerFormat);
+    let error = downgraded.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NewerFormat);
+
+    // This is what a `main` that returns the error prints.
+    let printed = format!("{error:?}");
+    assert_eq!(printed, format!("{error} (NewerFormat)"));
+    assert_eq!(printed.matches("/0/store").count(), 1, "{printed}");
 }
 
 #[test]
