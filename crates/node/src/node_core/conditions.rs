@@ -189,7 +189,7 @@ impl Display for PendingMigration {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Upgrade { nodes } => {
-                write!(f, "its next migration waits until {} has it too", nodes.join(" and "))
+                write!(f, "its next migration waits for the upgrade of {}", nodes.join(" and "))
             }
             Self::Turn => f.write_str("it waits for its turn to run a local migration"),
         }

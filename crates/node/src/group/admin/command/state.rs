@@ -89,12 +89,17 @@ fn primary_warning(state: &GroupState, program: &str) -> Option<String> {
         ));
     }
 
-    if !state.newest.is_primary {
-        return Some(format!(
-            "no node is the primary; if that lasts, start one that was in sync, or run {force}"
-        ));
+    if state.newest.is_primary {
+        return None;
     }
-    None
+
+    // Opening a long log takes minutes, which is no reason for a forced recovery.
+    if state.reports().any(|node| node.role == NodeRole::Starting && node.waiting.is_none()) {
+        return Some("no node is the primary yet".to_owned());
+    }
+    Some(format!(
+        "no node is the primary; if that lasts, start one that was in sync, or run {force}"
+    ))
 }
 
 /// Returns the command that forces a recovery without the members that do not answer.
