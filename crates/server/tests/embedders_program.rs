@@ -309,10 +309,14 @@ fn commands_that_need_the_key_value_store_refuse_and_change_nothing() {
         "kv put a 1 --direct --content 0 --timeout 3",
         "backup export",
         "backup get a",
-        "backup verify --deep",
     ] {
         cluster.expect_refusal(command, "an embedder's program");
     }
+
+    // This one checks what it can without the store, and says what it has left out.
+    let verified = cluster.ask("backup verify --deep");
+    assert_eq!(verified.code, Some(0), "{}", verified.err);
+    assert!(verified.out.contains("only the program that wrote them"), "{}", verified.out);
 
     cluster.write_cluster_file("site.toml", 2, &format!("follow = '{ARCHIVE}'"));
     cluster.expect_refusal("init site.toml -a", "only the key-value server");
