@@ -202,6 +202,8 @@ pub struct NodeCore {
     skips: Skips,
     /// Why a migration has failed on this node since it was started.
     migration_failure: Option<String>,
+    /// It can outlast the open replica, whose closing waits for it.
+    migration_job: Option<schema::MigrationJob>,
     requests: BTreeMap<RequestId, Pending>,
     outgoing_switchover: Option<OutgoingSwitchover>,
     /// The last forced recovery that this node has driven.
@@ -293,6 +295,7 @@ impl NodeCore {
             was_outvoted: false,
             fetch_progress: None,
             migration_failure: None,
+            migration_job: None,
             requests: BTreeMap::new(),
             outgoing_switchover: None,
             forced_recovery: None,

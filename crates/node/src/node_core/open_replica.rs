@@ -288,7 +288,7 @@ impl NodeCore {
         // A replica announces neither the start of a migration nor its end, and a primary that
         // noticed the start too late would step down.
         let is_migrating = self.replica().and_then(|replica| replica.schema?.running).is_some();
-        let is_due = open.schema.is_job_running || (self.awaits_migration() && self.holds_data());
+        let is_due = self.migration_job.is_some() || (self.awaits_migration() && self.holds_data());
         if is_migrating || is_due {
             pause = pause.min(MIGRATION_LOOK_PAUSE);
         }

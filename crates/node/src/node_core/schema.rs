@@ -39,6 +39,12 @@ pub(super) enum Turn {
     Claimed,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum MigrationJob {
+    Logged,
+    Local,
+}
+
 /// The version of a database's files, and the LSN at which `open` has converted them to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Conversion {
@@ -60,7 +66,6 @@ pub(super) struct SchemaWatch {
     /// The later of the two LSNs, if they differ.
     pub(super) differs_at: Option<Lsn>,
     has_claimed: bool,
-    pub(super) is_job_running: bool,
     pause: Duration,
 }
 
@@ -85,6 +90,10 @@ impl NodeCore {
     }
 
     pub(super) fn turn(&self) -> Option<Turn> {
+        if self.migration_job == Some(MigrationJob::Local) {
+            return Some(Turn::Claimed);
+        }
+
         let (schema, watch) = self.schema()?;
         let has_local_work = schema.has_local_work && self.migration_failure.is_none();
         if !has_local_work && watch.differs_at.is_none() {
@@ -154,7 +163,9 @@ impl NodeCore {
         let must_compare =
             self.conversion().is_some() && watch.compared_epoch != Some(replica.epoch.number);
         let is_behind = schema.version < self.options.program.migrations;
-        has_primary && !watch.is_job_running && (is_behind || must_compare || self.turn().is_some())
+        has_primary
+            && self.migration_job.is_none()
+            && (is_behind || must_compare || self.turn().is_some())
     }
 
     pub(super) fn watch_schema(&mut self) {
@@ -166,7 +177,9 @@ impl NodeCore {
     pub(super) fn continue_schema(&mut self, answers: Option<Answers>) {
         let Some(config) = self.known_config().filter(|_| self.has_schema_questions()) else {
             // A claim that nobody follows up would keep the other nodes from their turns.
-            if let Some(watch) = self.schema_watch().filter(|watch| !watch.is_job_running) {
+            if self.migration_job.is_none()
+                && let Some(watch) = self.schema_watch()
+            {
                 watch.has_claimed = false;
                 watch.pause = Duration::ZERO;
             }
@@ -235,7 +248,7 @@ impl NodeCore {
         watch.laggards = laggards;
         watch.foreign_failure = foreign_failure;
         if may_log && agreed > schema.version && !schema.has_local_work {
-            watch.is_job_running = true;
+            self.migration_job = Some(MigrationJob::Logged);
             self.actions.push(Action::Files(FileJob::LogMigration { limit: agreed }));
         }
     }
@@ -302,9 +315,7 @@ impl NodeCore {
                 }
             }
             (Turn::Claimed, None) => {
-                if let Some(watch) = self.schema_watch() {
-                    watch.is_job_running = true;
-                }
+                self.migration_job = Some(MigrationJob::Local);
                 self.actions.push(Action::Files(FileJob::MigrateLocally));
             }
         }
@@ -317,8 +328,8 @@ impl NodeCore {
     }
 
     pub(super) fn on_migration_job_done(&mut self, result: Result<(), Error>) {
+        self.migration_job = None;
         if let Some(watch) = self.schema_watch() {
-            watch.is_job_running = false;
             watch.has_claimed = false;
             watch.pause = Duration::ZERO;
         }
