@@ -440,6 +440,12 @@ impl GroupSim {
             return Some(format!("n{node} does not heal"));
         }
 
+        // A shutdown can wait seconds for a successor, and would then hit the next phase of the run.
+        let processes = self.control.nodes[node].process.iter();
+        if processes.flat_map(|it| it.callers.values()).any(|it| matches!(it, Caller::Embedder)) {
+            return Some(format!("n{node} does not finish its shutdown"));
+        }
+
         let status = core.status();
         let replicas = self.shards[0].config.replicas.iter().filter(|replica| !replica.excluded);
         let replicas = replicas.filter_map(|replica| self.node_of(replica.instance));
