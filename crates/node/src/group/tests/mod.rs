@@ -99,8 +99,17 @@ impl Group {
     /// Each group has loopback addresses of its own, so that no other socket can have its ports.
     pub(super) fn new(nodes: usize) -> Self {
         static GROUPS: AtomicU8 = AtomicU8::new(0);
-        let (process, group) =
-            (std::process::id() % 250 + 1, GROUPS.fetch_add(1, Ordering::Relaxed));
+        // Under nextest each test is a process, and a socket keeps the others from its network.
+        static NETWORK: std::sync::LazyLock<(u32, std::net::TcpListener)> =
+            std::sync::LazyLock::new(|| {
+                let mut networks = (0..250).map(|step| (std::process::id() + step) % 250 + 1);
+                let lock =
+                    |network| std::net::TcpListener::bind(format!("127.{network}.0.254:7399"));
+                networks.find_map(|network| Some((network, lock(network).ok()?))).unwrap()
+            });
+
+        let process = NETWORK.0;
+        let group = GROUPS.fetch_add(1, Ordering::Relaxed);
         let peers = (1..=nodes).map(|node| format!("127.{process}.{group}.{node}:7400")).collect();
         Self { dir: tempfile::tempdir().unwrap(), peers }
     }
