@@ -725,26 +725,63 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
     assert!(primary.held.is_empty());
 }
 
+const SECOND: u64 = 1_000_000;
+
+/// Opens a base backup and releases its snapshot. Returns whether that was made for this request.
+fn gets_new_snapshot(
+    source: &mut TransferServer,
+    primary: &mut Primary,
+    target: u128,
+    second: u64,
+) -> bool {
+    let now = Micros(second * SECOND);
+    primary.put("key", b"value");
+    let reply = source.answer(now, CONNECTION, primary, &open_request(target));
+    let TransferResponse::BackupOpened(opened) = reply else { panic!("{reply:?}") };
+
+    let release = TransferRequest::ReleaseSnapshot { session: opened.session };
+    assert_eq!(source.answer(now, CONNECTION, primary, &release), TransferResponse::Done);
+    opened.state_lsn == primary.store.applied()
+}
+
 #[test]
 fn sessions_share_a_snapshot_until_the_last_one_ends() {
     let mut primary = filled(20);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
+    assert!(!gets_new_snapshot(&mut source, &mut primary, 2, 0));
+    assert!(!gets_new_snapshot(&mut source, &mut primary, 3, 3_600));
 
-    // The state changes before each request, so a new snapshot has a new LSN.
-    let open = |source: &mut TransferServer, primary: &mut Primary, target| {
-        primary.put("key", b"value");
-        match source.answer(Micros(0), CONNECTION, primary, &open_request(target)) {
-            TransferResponse::BackupOpened(opened) => opened.state_lsn,
-            other => panic!("{other:?}"),
-        }
-    };
-    let first = open(&mut source, &mut primary, 1);
-    assert_eq!(open(&mut source, &mut primary, 2), first);
-    assert!(primary.store.applied() > first);
+    source.connection_closed(Micros(3_600 * SECOND), CONNECTION);
+    assert!(gets_new_snapshot(&mut source, &mut primary, 4, 7_200));
+}
 
-    source.connection_closed(Micros(0), CONNECTION);
-    source.expire(Micros(3_600_000_000), &mut primary);
-    assert_eq!(open(&mut source, &mut primary, 3), primary.store.applied());
+#[test]
+fn a_released_snapshot_waits_briefly_for_a_replica_that_is_about_to_ask_again() {
+    let mut primary = filled(20);
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    assert!(gets_new_snapshot(&mut source, &mut primary, 1, 0));
+    assert!(!gets_new_snapshot(&mut source, &mut primary, 2, 9));
+    assert!(gets_new_snapshot(&mut source, &mut primary, 3, 19));
+}
+
+#[test]
+fn a_replica_never_gets_the_snapshot_that_it_has_released() {
+    let mut primary = filled(20);
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    assert!(gets_new_snapshot(&mut source, &mut primary, 1, 0));
+    assert!(gets_new_snapshot(&mut source, &mut primary, 1, 0));
+}
+
+#[test]
+fn a_released_snapshot_does_not_hold_up_a_store_that_may_have_to_close() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut primary = filled(5).with_files(dir.path());
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    gets_new_snapshot(&mut source, &mut primary, 1, 0);
+
+    // Each snapshot has a reference to this flag.
+    assert_eq!(Arc::strong_count(&primary.files.as_ref().unwrap().is_closing), 1);
 }
 
 #[test]

@@ -34,7 +34,7 @@ pub struct Snapshot {
     pending: Option<FileChunk>,
     open_file: Option<OpenFile>,
     _guard: Box<dyn Send>,
-    is_revoked: Box<dyn Fn() -> bool + Send>,
+    is_revoked: Option<Box<dyn Fn() -> bool + Send>>,
 }
 
 /// A file of a store.
@@ -100,7 +100,7 @@ impl Snapshot {
             pending: None,
             open_file: None,
             _guard: Box::new(guard),
-            is_revoked: Box::new(|| false),
+            is_revoked: None,
         }
     }
 
@@ -136,7 +136,8 @@ impl Snapshot {
     #[must_use]
     pub fn revocable(self, is_revoked: impl Fn() -> bool + Send + 'static) -> Self {
         let earlier = self.is_revoked;
-        Self { is_revoked: Box::new(move || earlier() || is_revoked()), ..self }
+        let either = move || earlier.as_ref().is_some_and(|earlier| earlier()) || is_revoked();
+        Self { is_revoked: Some(Box::new(either)), ..self }
     }
 
     /// Adds a file, before the first one that has a greater name.
@@ -162,7 +163,11 @@ impl Snapshot {
     }
 
     pub(crate) fn is_revoked(&self) -> bool {
-        (self.is_revoked)()
+        self.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked())
+    }
+
+    pub(crate) const fn is_revocable(&self) -> bool {
+        self.is_revoked.is_some()
     }
 
     /// Returns the LSN of the state.

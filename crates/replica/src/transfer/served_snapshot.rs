@@ -82,6 +82,10 @@ impl ServedSnapshot {
         self.snapshot.lock().is_revoked()
     }
 
+    pub(super) fn is_revocable(&self) -> bool {
+        self.snapshot.lock().is_revocable()
+    }
+
     pub(super) fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }

@@ -6,6 +6,7 @@
 //!
 //! A snapshot may be a copy of a whole database, so sessions share one. A session also keeps its
 //! snapshot if the base backup is refused at the last moment, because the client will ask again.
+//! And a released snapshot is kept briefly, for other replicas that are between two attempts.
 //!
 //! A session never expires while its connection is open, because copying or verifying a large state
 //! can take arbitrarily long. The connection's keepalives detect a dead client.
@@ -33,6 +34,8 @@ const MAX_BACKUPS: usize = 2;
 const MAX_OPENINGS: u8 = 2;
 /// How long a snapshot outlives its connection, so that the client can continue on another one.
 const RECONNECT_TIME: Duration = Duration::from_secs(60);
+/// How long a released snapshot is kept. A replica that was refused asks again much sooner.
+const SPARE_TIME: Duration = Duration::from_secs(10);
 /// How long the log is retained for a replica that has its base backup and has disconnected.
 const LOG_RETENTION: Duration = Duration::from_secs(1_800);
 /// Maximum size of the blocks in a response of a base backup. The log after a snapshot can be as
@@ -47,8 +50,16 @@ pub struct TransferServer {
     identity: Identity,
     bytes_per_second: u64,
     sessions: BTreeMap<u64, Session>,
+    spare: Option<Spare>,
     next_session: u64,
     next_response_at: Micros,
+}
+
+/// The snapshot that was released last.
+struct Spare {
+    snapshot: ServedSnapshot,
+    is_marked: bool,
+    released_at: Micros,
 }
 
 struct Session {
@@ -86,6 +97,7 @@ impl TransferServer {
             identity,
             bytes_per_second,
             sessions: BTreeMap::new(),
+            spare: None,
             next_session: seed,
             next_response_at: Micros(0),
         }
@@ -102,7 +114,7 @@ impl TransferServer {
         self.expire(now, source);
 
         let response =
-            self.try_answer(connection, source, request).unwrap_or_else(|refusal| refusal);
+            self.try_answer(now, connection, source, request).unwrap_or_else(|refusal| refusal);
         if let Some(target) = self.backup_target(request) {
             let bytes: u64 = response.raw_bytes().iter().map(|bytes| bytes.len() as u64).sum();
             source.count_sent(target, bytes);
@@ -132,6 +144,7 @@ impl TransferServer {
 
     /// Ends the sessions whose clients have not come back in time, or whose snapshots are revoked.
     pub fn expire(&mut self, now: Micros, source: &mut dyn TransferSource) {
+        self.spare.take_if(|spare| now.since(spare.released_at) >= SPARE_TIME);
         self.sessions.retain(|_, Session { target, snapshot, client, .. }| {
             let is_revoked = snapshot.as_ref().is_some_and(ServedSnapshot::is_revoked);
             let limit = if snapshot.is_some() { RECONNECT_TIME } else { LOG_RETENTION };
@@ -158,6 +171,7 @@ impl TransferServer {
 
     fn try_answer(
         &mut self,
+        now: Micros,
         connection: ConnectionId,
         source: &mut dyn TransferSource,
         request: &TransferRequest,
@@ -200,7 +214,7 @@ impl TransferServer {
                 TransferResponse::Chunk { range, hash, bytes }
             }
             TransferRequest::ReleaseSnapshot { session } => {
-                self.release_snapshot(connection, source, session)?
+                self.release_snapshot(now, connection, source, session)?
             }
         })
     }
@@ -221,6 +235,7 @@ impl TransferServer {
     /// turned out to be corrupt meanwhile, because it lacks the marker (S13).
     fn release_snapshot(
         &mut self,
+        now: Micros,
         connection: ConnectionId,
         source: &dyn TransferSource,
         id: u64,
@@ -235,7 +250,11 @@ impl TransferServer {
             )));
         }
 
-        session.snapshot = None;
+        // A revocable snapshot would keep its store from closing when the primary steps down.
+        let is_marked = session.is_marked;
+        if let Some(snapshot) = session.snapshot.take().filter(|it| !it.is_revocable()) {
+            self.spare = Some(Spare { snapshot, is_marked, released_at: now });
+        }
         Ok(TransferResponse::Done)
     }
 
@@ -256,6 +275,11 @@ impl TransferServer {
         // A new base backup replaces an earlier one of the same instance.
         let target = params.target;
         let earlier = self.sessions.extract_if(.., |_, session| session.target == target).next();
+
+        // A replica that returns may have found the spare unusable.
+        if earlier.as_ref().is_some_and(|(_, session)| session.snapshot.is_none()) {
+            self.spare = None;
+        }
         let mut session = earlier
             .map(|(_, session)| session)
             .filter(|session| session.snapshot.is_some() && session.openings < MAX_OPENINGS);
@@ -281,7 +305,7 @@ impl TransferServer {
 
     /// Leaves a session with a snapshot in `session`, which may hold an earlier one of the target.
     fn start_backup(
-        &self,
+        &mut self,
         connection: ConnectionId,
         source: &mut dyn TransferSource,
         params: &OpenParams,
@@ -313,14 +337,17 @@ impl TransferServer {
         // belongs to it is recycled meanwhile.
         let start = source.retain_log(target, Some(Lsn::ZERO));
         let is_marked = corruption.is_some();
-        let reuse = |other: &Session| {
-            let snapshot = other.snapshot.as_ref().filter(|_| other.is_marked == is_marked)?;
-            (log_start(snapshot.at(), segment_bytes) >= start).then(|| snapshot.share())
+        let share = |snapshot: &ServedSnapshot, has_marker: bool| {
+            let is_continued = log_start(snapshot.at(), segment_bytes) >= start;
+            (is_continued && has_marker == is_marked).then(|| snapshot.share())
         };
+        let reuse = |other: &Session| share(other.snapshot.as_ref()?, other.is_marked);
 
+        // The spare is not left in place, so that an outdated one frees its space for a new one.
+        let spare = self.spare.take().and_then(|spare| share(&spare.snapshot, spare.is_marked));
         let own = session.take().and_then(|own| Some((reuse(&own)?, own.openings)));
-        let reused = own.or_else(|| Some((self.sessions.values().rev().find_map(reuse)?, 0)));
-        let (snapshot, openings) = match reused {
+        let shared = || self.sessions.values().rev().find_map(reuse).or(spare);
+        let (snapshot, openings) = match own.or_else(|| Some((shared()?, 0))) {
             Some(reused) => reused,
             None => (self.take_snapshot(source, start, corruption)?, 0),
         };

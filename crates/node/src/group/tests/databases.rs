@@ -141,7 +141,7 @@ async fn wait_for_step(node: &Node<OnDisk<Watched<0>>>, step: CopyStep) {
 }
 
 #[tokio::test]
-async fn a_copy_shows_its_step_and_is_checked_only_where_it_is_made() {
+async fn two_nodes_share_one_copy_that_is_checked_once() {
     let group = Group::new(3);
     let (source, recipients) = (Calls::default(), Calls::default());
     let copy = source.copy_to.hold();
@@ -164,11 +164,7 @@ async fn a_copy_shows_its_step_and_is_checked_only_where_it_is_made() {
         wait_for_ready(mirror).await;
     }
 
-    // One node may have finished with this small copy before the other one asks again. The tests of
-    // the transfer show that sessions which overlap share theirs.
-    let copies = source.copy_to.count.load(SeqCst);
-    assert!(copies <= mirrors.len(), "{copies}");
-    assert_eq!(source.verify.count.load(SeqCst), 2 + copies);
+    assert_eq!((source.copy_to.count.load(SeqCst), source.verify.count.load(SeqCst)), (1, 3));
     assert_eq!(recipients.verify.count.load(SeqCst), checks_of_empty_stores);
 }
 
