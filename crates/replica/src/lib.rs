@@ -127,7 +127,7 @@ pub mod internals {
         StoreLoad, StreamState, StreamStatus, slot_time_left,
     };
     pub use crate::data_part::{DataPart, check_volumes};
-    pub use crate::log_recovery::recover_log;
+    pub use crate::log_recovery::{LogCheck, recover_log};
     pub use crate::panic::catch_panic;
     pub use crate::rebuild::{
         RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Room, StagedFiles,

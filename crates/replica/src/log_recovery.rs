@@ -14,6 +14,18 @@ use outrigger_wal::{Error, Lsn, RecoveredLog};
 use crate::control::ControlFile;
 use crate::rules::Rules;
 
+/// How much log before the store's checkpoint counts as recent. Mirrors are most likely to need it.
+const RECENT_BYTES: u64 = 64 << 20;
+
+/// How much of a cleanly closed log is read. After a crash, all of it is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogCheck {
+    /// All of it, because somebody is about to rely on this copy.
+    Whole,
+    /// The recent part, so that a restart does not take as long as the retained log is.
+    Recent,
+}
+
 /// Recovers the log that `control` describes. The store must be durable up to `checkpointed`. If a
 /// marked truncation cannot be made, its mark is removed from `control`.
 ///
@@ -26,12 +38,18 @@ pub fn recover_log(
     disk: &mut dyn Disk,
     control: &mut ControlFile,
     checkpointed: Lsn,
+    check: LogCheck,
     rules: Rules,
     progress: Option<&Arc<AtomicU64>>,
 ) -> Result<Option<RecoveredLog>, Error> {
+    let read_from = match check {
+        LogCheck::Whole => Lsn::ZERO,
+        LogCheck::Recent => Lsn(checkpointed.0.saturating_sub(RECENT_BYTES)),
+    };
     let options = |control: &ControlFile| {
         control
             .recover_options(checkpointed)
+            .with_read_from(read_from)
             .with_progress(progress.cloned())
             .with_corruption_policy(rules.recovery_test_switch())
     };

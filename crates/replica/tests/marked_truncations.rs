@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use outrigger_replica::Identity;
-use outrigger_replica::internals::{ControlFile, Rules, Truncation, recover_log};
+use outrigger_replica::internals::{ControlFile, LogCheck, Rules, Truncation, recover_log};
 use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk, OpId};
 use outrigger_wal::internals::{CreateOptions, Log, create, recover};
 use outrigger_wal::{
@@ -59,7 +59,9 @@ fn recover_marked(truncation: Truncation, commit: Lsn) -> (RecoveredLog, Control
     control.truncation = Some(truncation);
     control.durable.lsn = control.durable.lsn.min(truncation.to);
     control.commit = DurableMark { epoch: 1, lsn: commit };
-    let recovered = recover_log(&mut disk, &mut control, Lsn::ZERO, Rules::all(), None).unwrap();
+    let recovered =
+        recover_log(&mut disk, &mut control, Lsn::ZERO, LogCheck::Recent, Rules::all(), None)
+            .unwrap();
     (recovered.expect("the log is there"), control, end)
 }
 
@@ -110,7 +112,14 @@ fn a_marked_truncation_outlasts_a_recovery_that_finds_corruption() {
     disk.blocking().run(DiskOp::Zero { file: FileId::Segment(0), at, len: 4096 }).unwrap();
 
     let progress = Arc::default();
-    let result = recover_log(&mut disk, &mut control, Lsn::ZERO, Rules::all(), Some(&progress));
+    let result = recover_log(
+        &mut disk,
+        &mut control,
+        Lsn::ZERO,
+        LogCheck::Recent,
+        Rules::all(),
+        Some(&progress),
+    );
     assert!(result.unwrap_err().is_corruption());
     assert!(control.truncation.is_some());
     assert_eq!(progress.load(Ordering::Relaxed), at);

@@ -29,6 +29,69 @@ fn a_cleanly_closed_log_is_opened_without_a_write() {
     assert_eq!(snapshot(&mut disk), before);
 }
 
+/// Returns a closed log of five segments, with this many epochs in its second one.
+fn long_closed(epochs: u64) -> (Sealer, MemoryDisk) {
+    let mut log = Sealer::begun_by(HERE);
+    for segment in 0..4 {
+        log.data(5_000);
+        if segment == 1 {
+            (2..2 + epochs).for_each(|number| drop(log.begin(number, HERE)));
+        }
+        log.pad();
+    }
+    log.mark_all_durable();
+    log.data(100);
+
+    let mut disk = MemoryDisk::new();
+    log.write(&mut disk);
+    log.close(&mut disk);
+    (log, disk)
+}
+
+// R42
+#[test]
+fn a_closed_log_is_the_same_wherever_its_reading_begins() {
+    for epochs in [0, 3, 100] {
+        let (log, mut disk) = long_closed(epochs);
+        let whole = recovered(&mut disk, &options(HERE, log.control()));
+
+        for from in [SEGMENT, 3 * SEGMENT + 1, log.at.0, u64::MAX] {
+            let options = options(HERE, log.control()).with_read_from(Lsn(from));
+            let mut found = recovered(&mut disk, &options);
+            for segment in 0..5 {
+                let start = Lsn(segment * SEGMENT);
+                assert_eq!(found.index.at_or_before(start), Some(start));
+            }
+
+            found.index = whole.index.clone();
+            assert_eq!(found, whole, "{epochs} epochs, from {from}");
+        }
+    }
+}
+
+// R42
+#[test]
+fn only_complete_old_segments_of_a_closed_log_are_left_to_the_scrub() {
+    let damaged = |damage: &dyn Fn(&mut MemoryDisk)| {
+        let (log, mut disk) = long_closed(1);
+        damage(&mut disk);
+        (disk, options(HERE, log.control()).with_read_from(Lsn(3 * SEGMENT + 200)))
+    };
+
+    let (mut disk, recent) = damaged(&|disk| flip(disk, Lsn(2 * SEGMENT + 50), 1));
+    assert!(recovered(&mut disk, &recent).was_clean);
+    assert!(refused(&mut disk, &recent.clone().with_read_from(Lsn::ZERO)).is_corruption());
+
+    run(&mut disk, DiskOp::Remove(FileId::CleanMark));
+    assert!(refused(&mut disk, &recent).is_corruption());
+
+    let (mut disk, recent) = damaged(&|disk| flip(disk, Lsn(3 * SEGMENT + 50), 1));
+    assert_eq!(corrupt_lsn(&refused(&mut disk, &recent)), Lsn(3 * SEGMENT));
+
+    let (mut disk, recent) = damaged(&|disk| run(disk, DiskOp::Remove(FileId::Segment(1))));
+    assert_eq!(corrupt_lsn(&refused(&mut disk, &recent)), Lsn(SEGMENT));
+}
+
 // R27
 #[test]
 fn log_shorter_than_its_clean_mark_is_corrupt() {

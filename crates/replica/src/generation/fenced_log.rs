@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::generation_state::GenerationState;
 use crate::control::{ControlError, ControlFile};
 use crate::core::{CoreOptions, ReplicaCore};
-use crate::log_recovery::recover_log;
+use crate::log_recovery::{LogCheck, recover_log};
 use crate::rules::Rules;
 
 /// Stands for the checkpoint of a store that is not open, so that only the control file decides
@@ -119,7 +119,8 @@ pub(super) fn read_history(
     rules: Rules,
 ) -> Result<History, LogFilesError> {
     let retained = checkpointed.unwrap_or(UNKNOWN_CHECKPOINT);
-    let log = recover_log(disk, control, retained, rules, None)?.ok_or(LogFilesError::NoLog)?;
+    let log = recover_log(disk, control, retained, LogCheck::Whole, rules, None)?
+        .ok_or(LogFilesError::NoLog)?;
 
     let applied = checkpointed.unwrap_or(log.start).min(log.end);
     let options = CoreOptions::default();

@@ -15,7 +15,7 @@ use super::promises::rebuilt_control;
 use super::staging::Staging;
 use super::state_file::RebuildStep;
 use super::target::{Phase, RebuildTarget};
-use crate::log_recovery::recover_log;
+use crate::log_recovery::{LogCheck, recover_log};
 use crate::rules::Rules;
 
 impl RebuildTarget {
@@ -35,8 +35,14 @@ impl RebuildTarget {
         let mut control =
             rebuilt_control(identity, self.old_control.as_ref(), &info, is_log_intact);
         control.create(&mut staging.staging_dir().blocking())?;
-        let found =
-            recover_log(staging.staging_dir(), &mut control, info.state_lsn, Rules::all(), None)?;
+        let found = recover_log(
+            staging.staging_dir(),
+            &mut control,
+            info.state_lsn,
+            LogCheck::Whole,
+            Rules::all(),
+            None,
+        )?;
 
         // A source that was deposed meanwhile may have replaced the blocks after its commit LSN.
         let is_expected = found.is_some_and(|log| {

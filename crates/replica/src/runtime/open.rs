@@ -24,7 +24,7 @@ use crate::core::checkpoint_schedule::CheckpointSchedule;
 use crate::core::{ReplicaCore, RetainReason};
 use crate::data_part::{DataPart, claim_volumes};
 use crate::if_missing::IfMissing;
-use crate::log_recovery::recover_log;
+use crate::log_recovery::{LogCheck, recover_log};
 use crate::rules::Rules;
 use crate::store::StateStore;
 
@@ -217,8 +217,9 @@ pub(super) fn open(
 
     let applied = store.checkpointed();
     let progress = options.recovery_progress.as_ref();
-    let recovered = recover_log(&mut disk, &mut control, applied, Rules::all(), progress)?
-        .ok_or_else(|| Error::NoLog { directory: log_dir(&data_dir).display().to_string() })?;
+    let recovered =
+        recover_log(&mut disk, &mut control, applied, LogCheck::Recent, Rules::all(), progress)?
+            .ok_or_else(|| Error::NoLog { directory: log_dir(&data_dir).display().to_string() })?;
     if applied > recovered.end {
         return Err(ReplicaError::StoreAhead { applied, end: recovered.end });
     }

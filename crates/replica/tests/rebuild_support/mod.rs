@@ -23,10 +23,10 @@ use outrigger_net::ConfigVersion;
 use outrigger_net::internals::ConnectionId;
 use outrigger_net::internals::rpc::Encoding;
 use outrigger_replica::internals::{
-    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, ListedFile, LogSource,
-    OldStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary, Room, Rules,
-    StagedFiles, Staging, TransferRequest, TransferResponse, TransferServer, TransferSource,
-    UnrepairedRange, recover_log,
+    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, ListedFile, LogCheck,
+    LogSource, OldStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary,
+    Room, Rules, StagedFiles, Staging, TransferRequest, TransferResponse, TransferServer,
+    TransferSource, UnrepairedRange, recover_log,
 };
 use outrigger_replica::{Identity, PairStore, ReplicaError, StateStore, StoreError};
 use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, MemoryDisk, OpId};
@@ -555,7 +555,9 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
     assert!(!control.has_joined);
     assert!(control.truncation.is_none());
     assert_eq!(control.identity, identity(REPLICA));
-    let found = recover_log(&mut disk, &mut control, at, Rules::all(), None).unwrap().unwrap();
+    let found = recover_log(&mut disk, &mut control, at, LogCheck::Whole, Rules::all(), None)
+        .unwrap()
+        .unwrap();
     assert!(found.start <= at && at <= found.end && found.end <= primary.log.durable());
     assert_eq!((found.durable_floor, control.commit.lsn), (found.end, found.end));
     let end = found.end;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_replica::internals::{
-    ControlFile, CoreOptions, LinkId, ReplicaCore, Rules, recover_log,
+    ControlFile, CoreOptions, LinkId, LogCheck, ReplicaCore, Rules, recover_log,
 };
 use outrigger_replica::{ControlError, Identity};
 use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk, OpId};
@@ -142,7 +142,8 @@ impl Node {
         let mut disk = self.disk(None)?;
         let (generation, mut control) = ControlFile::open(&mut disk.blocking())
             .map_err(|error: ControlError| error.to_string())?;
-        let recovered = recover_log(&mut disk, &mut control, Lsn::ZERO, rules, None);
+        let recovered =
+            recover_log(&mut disk, &mut control, Lsn::ZERO, LogCheck::Recent, rules, None);
         let recovered = recovered.map_err(|error| error.to_string())?.ok_or("no log")?;
         self.durable.blocks.retain(|block| block.end() <= recovered.end);
         self.starts += 1;

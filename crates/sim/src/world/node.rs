@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use outrigger_replica::internals::{ControlFile, LinkId, ReplicaCore, Rules, recover_log};
+use outrigger_replica::internals::{
+    ControlFile, LinkId, LogCheck, ReplicaCore, Rules, recover_log,
+};
 use outrigger_replica::{ControlError, Identity};
 use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOutput, OpId};
 use outrigger_wal::internals::{CreateOptions, create, recover};
@@ -232,7 +234,14 @@ impl Node {
                 other => OpenError::Violation(other.to_string()),
             })?;
 
-        match recover_log(&mut self.disk, &mut control, self.store.checkpoint(), rules, None) {
+        match recover_log(
+            &mut self.disk,
+            &mut control,
+            self.store.checkpoint(),
+            LogCheck::Recent,
+            rules,
+            None,
+        ) {
             Ok(Some(recovered)) => Ok(((generation, control), recovered)),
             Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
             Err(Error::Io(fault)) => Err(OpenError::Disk(fault)),

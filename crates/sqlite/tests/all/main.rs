@@ -4,6 +4,7 @@
 mod imports;
 mod migrations;
 mod refusals;
+mod restarts;
 
 use std::path::Path;
 use std::time::Duration;

@@ -100,7 +100,8 @@ impl Log {
     }
 
     /// Returns a known block boundary at or before `lsn`. The block that holds `lsn` starts there,
-    /// or at most one stride of the index later.
+    /// or at most one stride of the index later. In a segment that recovery has not read, this is
+    /// the start of the segment.
     #[must_use]
     pub fn boundary_before(&self, lsn: Lsn) -> Option<Lsn> {
         if let Some(block) = self.tail.find(lsn) {

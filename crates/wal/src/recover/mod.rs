@@ -83,6 +83,9 @@ pub struct RecoverOptions {
     /// recycling: the directory lost a removal. They are deleted. A segment that is missing at or
     /// after this LSN is corruption.
     pub retain_from: Lsn,
+    /// If the log was closed cleanly, the segments before the one that holds this LSN need not be
+    /// read. Corruption in them is then left to the scrub, as if the log had kept running.
+    pub read_from: Lsn,
     /// Receives the LSN up to which the log was read. It only increases.
     pub progress: Option<Arc<AtomicU64>>,
     /// Treatment of corrupt blocks. It can differ only in a test-only build.
@@ -101,6 +104,7 @@ impl RecoverOptions {
         with_truncate_hash(truncate_hash: Option<RunningHash>);
         with_known(known: Option<KnownLog>);
         with_retain_from(retain_from: Lsn);
+        with_read_from(read_from: Lsn);
         with_progress(progress: Option<Arc<AtomicU64>>);
         with_corruption_policy(corruption_policy: CorruptionPolicy);
     }
@@ -221,7 +225,7 @@ pub fn recover(
     }
     let recycled = directory.split_off_recycled(options.retain_from.0 / identity.segment_bytes);
     let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
-    let scan = ChainScan::read(disk, &mut bytes, identity, options)?;
+    let scan = ChainScan::read(disk, &mut bytes, identity, directory.clean_mark.valid(), options)?;
     let verdict = scan.decide(disk, &mut bytes, &directory, options)?;
 
     // Everything above only reads. From here on, the directory is changed.

@@ -50,6 +50,7 @@ impl ChainScan {
         disk: &mut BlockingDisk<'_>,
         bytes: &mut LogBytes,
         identity: LogIdentity,
+        clean_mark: Option<&CleanMark>,
         options: &RecoverOptions,
     ) -> Result<Self, Error> {
         let first = bytes.numbers().next().unwrap_or_default();
@@ -66,7 +67,46 @@ impl ChainScan {
                 return Ok(scan.after(known, start));
             }
         }
+        if let Some(mark) = clean_mark.filter(|_| options.truncate_at.is_none())
+            && let Some(scan) = Self::read_recent(disk, bytes, identity, first, mark, options)?
+        {
+            return Ok(scan);
+        }
+
         Self::read_from(disk, bytes, Chain::new(identity, start), options)
+    }
+
+    /// Reads a closed log from [`RecoverOptions::read_from`] on. Returns `None` if anything is
+    /// amiss, because what that means is decided from the whole log.
+    fn read_recent(
+        disk: &mut BlockingDisk<'_>,
+        bytes: &mut LogBytes,
+        identity: LogIdentity,
+        first: u64,
+        mark: &CleanMark,
+        options: &RecoverOptions,
+    ) -> Result<Option<Self>, Error> {
+        let start_of = |number: u64| Lsn(number.saturating_mul(identity.segment_bytes));
+        let last_byte = Lsn(mark.end.0.saturating_sub(1));
+        let skipped = first..bytes.segment(options.read_from.min(last_byte));
+
+        let is_complete = |number| bytes.file_len(start_of(number)) == Some(identity.segment_bytes);
+        if skipped.is_empty() || !skipped.clone().all(is_complete) {
+            return Ok(None);
+        }
+
+        let chain = Chain::new(identity, start_of(skipped.end));
+        let mut scan = Self::read_from(disk, bytes, chain, options)?;
+        scan.start = start_of(first);
+
+        // The head of a segment lists only the latest epochs.
+        let has_all_epochs = scan.chain.epochs.first().is_some_and(|it| it.start <= scan.start);
+        if !has_all_epochs || (scan.chain.at, scan.chain.hash) != (mark.end, Some(mark.hash)) {
+            return Ok(None);
+        }
+
+        skipped.for_each(|number| scan.index.insert(start_of(number)));
+        Ok(Some(scan))
     }
 
     /// Adds what is known of the log from `start` up to the beginning of this scan.
