@@ -62,6 +62,13 @@ fn a_late_switchover_is_not_blamed_on_a_slow_store() {
 
 #[test]
 #[ignore = "slow"]
+fn a_candidate_that_has_given_way_replaces_its_rival_when_that_dies() {
+    let summary = Runner::new(Suite::Group).run_seeds(97_600_242..97_600_243, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);

@@ -130,6 +130,8 @@ pub struct QuorumClient {
     next_poll: Micros,
     /// Until when this process leaves the takeover to others.
     give_way_until: Micros,
+    /// The number of the epoch that it leaves to them. The wait is over once that has served.
+    rival_epoch: u64,
     /// How often it was preempted since a primary last began to serve.
     preemptions: u32,
     /// Whether a takeover was preempted in that time, even in a tie that it has won.
@@ -179,6 +181,7 @@ impl QuorumClient {
             heard: BTreeMap::new(),
             next_poll: now,
             give_way_until: now,
+            rival_epoch: 0,
             preemptions: 0,
             has_raced: false,
             deferred_epoch: None,
@@ -579,6 +582,7 @@ impl QuorumClient {
             {
                 // A member with a better log has nothing to fetch, so it gets the first chance.
                 self.deferred_epoch = Some(newest.epoch);
+                self.rival_epoch = newest.epoch.number.saturating_add(1);
                 self.give_way_until = self.now.plus(self.options.takeover.unwrap_or_default());
             } else {
                 out.push(Action::Event(Event::TakeoverStarted { from: rival.primary }));
@@ -628,8 +632,9 @@ impl QuorumClient {
     }
 
     fn is_giving_way(&self) -> bool {
-        (self.now < self.give_way_until && self.rules.enforces(Rule::S8GiveWay))
-            || self.is_holding_off()
+        let awaits_rival =
+            self.now < self.give_way_until && self.proposer.served_epoch() < self.rival_epoch;
+        (awaits_rival && self.rules.enforces(Rule::S8GiveWay)) || self.is_holding_off()
     }
 
     /// Returns whether the replica has begun this epoch of its own in an earlier process. It cannot
@@ -720,7 +725,7 @@ impl QuorumClient {
         match self.goal {
             Goal::Activate { op: TAKEOVER_OP, attempts_left: 0 | 1, .. } => {
                 if !has_won_tie {
-                    self.give_way();
+                    self.give_way(by);
                 }
                 self.goal = Goal::Idle;
 
@@ -738,7 +743,7 @@ impl QuorumClient {
             }
             // The winner tries again at once, so on a long link the two would tie again and again.
             Goal::Start(_) if is_tie && !has_won_tie && self.options.is_group => {
-                self.give_way();
+                self.give_way(by);
                 return self.set_goal(Goal::Idle);
             }
             Goal::Start(_) => {}
@@ -758,7 +763,9 @@ impl QuorumClient {
     /// It doubles until somebody serves.
     ///
     /// Polls continue meanwhile, since they tell the voters that this candidate has given up.
-    fn give_way(&mut self) {
+    fn give_way(&mut self, rival: Epoch) {
+        self.rival_epoch = rival.number;
+
         let longest_round = self.options.quorum_timeout;
         let round = self.now.since(self.goal_since).min(longest_round);
         let takeover = self.options.takeover.unwrap_or_default();
