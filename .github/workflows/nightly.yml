@@ -78,7 +78,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # `upgrade` and `api` build the commit in .ci/api-baseline.
+          fetch-depth: 0 # `upgrade` and `api` build the commits in .ci/api-baselines.
       - uses: Swatinem/rust-cache@v2
         with:
           shared-key: ${{ matrix.build == 'none' && matrix.part || matrix.build }}

@@ -1,8 +1,12 @@
-"""The programs of a commit, and how to build them."""
+"""The programs of a commit, and how to build them.
+
+`builds.py COMMIT` prints a directory with the files of that commit and our keeper.
+"""
 
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 from expectations import Fatal
@@ -13,8 +17,9 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target")).resolve
 
 EXAMPLES = ["accounts", "keeper", "mirror", "queue", "sqlite"]
 
-NO_OWNED_STATE = """pub(crate) fn run(_config: &str) -> Result<(), crate::Error> {
-    Err("this release has no `ExternalStateMachine`".into())
+# Replaces the keeper's module for a kind of state that a release lacks.
+NO_SUCH_STATE = """pub(crate) fn run(_config: &str) -> Result<(), crate::Error> {
+    Err("this release lacks that kind of state".into())
 }
 """
 
@@ -58,15 +63,33 @@ def has_owned_state(checkout):
     return "ExternalStateMachine" in (checkout / "src/lib.rs").read_text()
 
 
-def build(checkout):
-    """Builds the programs of a checkout in its own `target/`. One without a keeper gets ours."""
-    if not (checkout / "tests/upgrades/keeper").exists():
+def has_sqlite_state(checkout):
+    return (checkout / "crates/sqlite").exists()
+
+
+def install_keeper(checkout):
+    """Gives a checkout our keeper, because its own may lack a request that the tests send."""
+    keeper = checkout / "tests/upgrades/keeper"
+    if not keeper.exists():
         keeper = checkout / "examples/keeper"
-        shutil.copytree(HERE / "keeper", keeper, dirs_exist_ok=True)
-        if not has_owned_state(checkout):
-            (keeper / "owned.rs").write_text(NO_OWNED_STATE)
+
+    shutil.copytree(HERE / "keeper", keeper, dirs_exist_ok=True)
+    if not has_owned_state(checkout):
+        (keeper / "owned.rs").write_text(NO_SUCH_STATE)
+    if not has_sqlite_state(checkout):
+        (keeper / "sqlite.rs").write_text(NO_SUCH_STATE)
+    return checkout
+
+
+def build(checkout):
+    """Builds the programs of a checkout in its own `target/`."""
+    install_keeper(checkout)
 
     target = checkout / "target"
     cargo = ["cargo", "build", "--workspace", "--bins", "--examples", "--locked"]
     subprocess.run([*cargo, "--target-dir", target], cwd=checkout, check=True)
     return Build(target)
+
+
+if __name__ == "__main__":
+    print(install_keeper(export(short_name(sys.argv[1]))))
