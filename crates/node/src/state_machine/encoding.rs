@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::byte_runs::ByteSequences;
-use super::fingerprint::fingerprint;
+use super::fingerprint::unordered_fingerprint;
 use super::large_map::abridged;
 use super::lost_fields;
 use super::strict::{Pass, UnknownFields};
@@ -49,7 +49,8 @@ impl Original {
     ) -> Result<ByteSequences, StateError> {
         let (copy, left_out) = abridged(|| decode::<Complete<T>>(encoded, max_string_bytes));
         let Complete { state, has_buffered_run, .. } = copy?;
-        let decoded = Self { fingerprint: fingerprint(&state).map_err(invalid)?, left_out };
+        let decoded =
+            Self { fingerprint: unordered_fingerprint(&state).map_err(invalid)?, left_out };
         if decoded == self {
             return Ok(if has_buffered_run { ByteSequences::Plain } else { ByteSequences::Runs });
         }
@@ -69,7 +70,7 @@ pub(super) fn encode_state(
     to: impl Write,
 ) -> Result<Original, StateError> {
     // ORDER: the fingerprint refuses a state that is deep enough to overflow the encoder's stack.
-    let (fingerprint, left_out) = abridged(|| fingerprint(state));
+    let (fingerprint, left_out) = abridged(|| unordered_fingerprint(state));
     let original = Original { fingerprint: fingerprint.map_err(invalid)?, left_out };
 
     sequences.encode(state, to).map_err(|error| match error {

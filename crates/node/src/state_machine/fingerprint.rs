@@ -3,8 +3,13 @@
 //!
 //! Comparing encoded bytes would be wrong in both directions. Equal values can encode differently,
 //! because the iteration order of a `HashMap` or `HashSet` varies, so this hash ignores the order
-//! of maps and sequences. Different values can also encode identically, because CBOR writes `null`
+//! of maps and sets. Different values can also encode identically, because CBOR writes `null`
 //! for `None`, `Some(None)` and `Some(())` alike.
+//!
+//! Serde presents a set like a sequence, so only a collection that is [known](is_sequence) to have
+//! an order is hashed in order. A wrong guess the other way would take sound replicas out of service.
+
+use std::any::type_name;
 
 use serde::ser::{self, Serialize, Serializer};
 use xxhash_rust::const_xxh3;
@@ -32,6 +37,9 @@ impl From<TooDeep> for Error {
 
 type Hashed = Result<u64, Error>;
 
+/// An odd factor, so that a product loses no bit.
+const MIXER: u64 = 0x9E37_79B9_7F4A_7C15;
+
 /// The hash of each byte as the element of a sequence, where nothing precedes it.
 static BYTE_HASHES: [u64; 256] = {
     let mut hashes = [0; 256];
@@ -45,15 +53,38 @@ static BYTE_HASHES: [u64; 256] = {
     }
 };
 
-/// Hashes a state. Replicas exchange the result, so it is the same in every release.
+/// Hashes a state, with its sequences in order. Replicas exchange the result, so a change of it
+/// needs a new `FINGERPRINT_VERSION` in the id of a build.
 pub(super) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
-    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP })
+    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, orders_sequences: true })
+}
+
+/// Hashes a value without the order of any collection, so that a list which was filled from a
+/// `HashMap` always has the same result.
+pub(super) fn unordered_fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
+    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, orders_sequences: false })
 }
 
 /// Hashes a command or a reply, which every write does twice. The result never leaves the process,
 /// and only has to reveal a value that serde has misread, so numbers are mixed more cheaply.
 pub(super) fn message_fingerprint(value: &impl Serialize) -> Hashed {
-    value.serialize(Hasher::<true> { hash: 0, depth: Depth::TOP })
+    value.serialize(Hasher::<true> { hash: 0, depth: Depth::TOP, orders_sequences: false })
+}
+
+/// Returns whether `I` iterates over one of the standard library's sequences, or over a collection
+/// that lends out a slice.
+///
+/// A state owns its values. So a list of references is a view that was made for the serializer,
+/// possibly of a `HashMap`.
+#[inline]
+fn is_sequence<I: Iterator>() -> bool {
+    const ITERATORS: [&str; 3] = [
+        "core::slice::iter::Iter<",
+        "alloc::collections::vec_deque::iter::Iter<",
+        "alloc::collections::linked_list::Iter<",
+    ];
+    let element = ITERATORS.iter().find_map(|iterator| type_name::<I>().strip_prefix(iterator));
+    element.is_some_and(|element| !element.contains('&'))
 }
 
 #[derive(Clone, Copy)]
@@ -61,6 +92,7 @@ struct Hasher<const IS_MESSAGE: bool> {
     /// The hash of what precedes a value, or of the parts of a compound value so far.
     hash: u64,
     depth: Depth,
+    orders_sequences: bool,
 }
 
 impl<const IS_MESSAGE: bool> Hasher<IS_MESSAGE> {
@@ -78,7 +110,7 @@ impl<const IS_MESSAGE: bool> Hasher<IS_MESSAGE> {
         let mut number = [0; 8];
         number[..BYTES].copy_from_slice(&bytes);
         let sum = self.hash.wrapping_add(u64::from_le_bytes(number)) ^ BYTES as u64;
-        let product = sum.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        let product = sum.wrapping_mul(MIXER);
         Self { hash: product ^ (product >> 29), ..self }
     }
 
@@ -204,6 +236,25 @@ impl<const IS_MESSAGE: bool> Serializer for Hasher<IS_MESSAGE> {
         Ok(Unordered { before: self.descend()?, key: IS_MESSAGE.into(), sum: 0 })
     }
 
+    #[inline]
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {
+        let mut items = items.into_iter();
+        if IS_MESSAGE || !self.orders_sequences || !is_sequence::<I::IntoIter>() {
+            let mut set = self.serialize_seq(None)?;
+            items.try_for_each(|item| ser::SerializeSeq::serialize_element(&mut set, &item))?;
+            return ser::SerializeSeq::end(set);
+        }
+
+        // Chaining the hashes themselves would take a call of XXH3 for each byte of a `Vec<u8>`.
+        let before = self.descend()?;
+        let mut chain = 1_u64;
+        for item in items {
+            let hash = item.serialize(Self { hash: 0, ..before })?;
+            chain = (chain.rotate_left(23) ^ hash).wrapping_mul(MIXER);
+        }
+        before.serialize_u64(chain)
+    }
+
     fn serialize_map(self, length: Option<usize>) -> Result<Self::SerializeMap, Error> {
         self.serialize_seq(length)
     }
@@ -268,7 +319,7 @@ ordered! {
     SerializeStructVariant::serialize_field(name) with(name);
 }
 
-/// A sequence or a map. The hashes of its entries are added, so their order has no influence.
+/// A set or a map. The hashes of its entries are added, so their order has no influence.
 struct Unordered<const IS_MESSAGE: bool> {
     before: Hasher<IS_MESSAGE>,
     /// The hash of the key whose value comes next.
@@ -307,5 +358,73 @@ impl<const IS_MESSAGE: bool> ser::SerializeMap for Unordered<IS_MESSAGE> {
 
     fn end(self) -> Hashed {
         ser::SerializeSeq::end(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, LinkedList, VecDeque};
+
+    use super::*;
+
+    /// Returns whether the fingerprint of a collection depends on the order of its insertions.
+    fn shows_order<T: Serialize>(collect: impl Fn(Vec<u8>) -> T) -> bool {
+        let ascending = collect((0..100).collect());
+        let descending = collect((0..100).rev().collect());
+        assert_eq!(
+            unordered_fingerprint(&ascending).unwrap(),
+            unordered_fingerprint(&descending).unwrap()
+        );
+        assert_ne!(fingerprint(&ascending).unwrap(), fingerprint(&collect(vec![0])).unwrap());
+        fingerprint(&ascending).unwrap() != fingerprint(&descending).unwrap()
+    }
+
+    #[test]
+    fn the_order_of_a_sequence_counts_wherever_it_is_nested() {
+        assert!(shows_order(|items| items));
+        assert!(shows_order(Vec::into_boxed_slice));
+        assert!(shows_order(VecDeque::from));
+        assert!(shows_order(LinkedList::from_iter));
+        assert!(shows_order(|items| serde_json::json!({ "queue": items })));
+        assert!(shows_order(|items| HashMap::from([(1, Some(HashSet::from([items])))])));
+    }
+
+    #[test]
+    fn a_queue_has_the_same_fingerprint_wherever_its_buffer_wraps() {
+        let mut wrapped = VecDeque::from([2, 3]);
+        wrapped.push_front(1);
+        assert_eq!(
+            fingerprint(&wrapped).unwrap(),
+            fingerprint(&VecDeque::from([1, 2, 3])).unwrap()
+        );
+    }
+
+    #[test]
+    fn the_order_of_a_set_a_map_or_an_unknown_collection_does_not_count() {
+        /// Stands for the set of another crate.
+        struct Unknown(Vec<u8>);
+
+        impl Serialize for Unknown {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_seq(self.0.iter().copied())
+            }
+        }
+
+        /// A map that is written as a list of pairs, as for JSON.
+        struct Pairs(HashMap<u8, ()>);
+
+        impl Serialize for Pairs {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                Vec::from_iter(&self.0).serialize(serializer)
+            }
+        }
+
+        let keys =
+            |items: Vec<u8>| HashMap::<_, _>::from_iter(items.into_iter().map(|key| (key, ())));
+        assert!(!shows_order(HashSet::<u8>::from_iter));
+        assert!(!shows_order(BinaryHeap::from));
+        assert!(!shows_order(|items| vec![BTreeMap::from([(1, keys(items))])]));
+        assert!(!shows_order(Unknown));
+        assert!(!shows_order(|items| Pairs(keys(items))));
     }
 }

@@ -20,7 +20,7 @@ use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::encoding::decode_state;
-use super::fingerprint::fingerprint;
+use super::fingerprint::unordered_fingerprint;
 
 thread_local! {
     /// Within [`abridged`], the sum of the fingerprints of the entries that were left out.
@@ -59,7 +59,9 @@ where
 
         match first {
             None => first = Some((key, value)),
-            Some(_) => left_out.add(fingerprint(&(key, value)).map_err(ser::Error::custom)?),
+            Some(_) => {
+                left_out.add(unordered_fingerprint(&(key, value)).map_err(ser::Error::custom)?)
+            }
         }
     }
     serializer.collect_map(first)
@@ -100,7 +102,7 @@ where
 
         let first = entries.next().transpose()?;
         for entry in entries {
-            left_out.add(fingerprint(&entry?).map_err(de::Error::custom)?);
+            left_out.add(unordered_fingerprint(&entry?).map_err(de::Error::custom)?);
         }
         Ok(first.into_iter().collect())
     }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use outrigger_wal::Shortage;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::error::Error;
 
@@ -18,6 +18,8 @@ use crate::error::Error;
 /// has replaced the file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
 const HASH_LIMIT: Duration = Duration::from_millis(300);
+/// Rises whenever the fingerprint of a state in memory changes. It was 0 up to release 0.2.
+const FINGERPRINT_VERSION: u64 = 1;
 
 #[derive(Clone, Copy)]
 pub(crate) enum BuildId {
@@ -33,7 +35,8 @@ impl BuildId {
         static EXECUTABLE: OnceLock<io::Result<File>> = OnceLock::new();
 
         if let Some(name) = name {
-            return Ok(Self::Named(xxh3_64(name.as_bytes())));
+            // A program may keep its name across an upgrade of Outrigger that changes fingerprints.
+            return Ok(Self::Named(xxh3_64_with_seed(name.as_bytes(), FINGERPRINT_VERSION)));
         }
 
         match File::open(OWN_EXECUTABLE).or_else(|_| File::open(std::env::current_exe()?)) {
@@ -83,4 +86,16 @@ fn unique_id(error: &io::Error) -> u64 {
          node's configuration"
     );
     RandomState::new().hash_one(std::process::id())
+}
+
+#[cfg(test)]
+mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use super::*;
+
+    #[test]
+    fn a_named_build_differs_from_the_same_name_in_0_2_which_hashes_sequences_without_order() {
+        assert_ne!(BuildId::new(Some("v1")).unwrap().value(), xxh3_64(b"v1"));
+    }
 }
