@@ -123,6 +123,48 @@ fn a_snapshot_holds_json_values_untagged_enums_and_the_other_shapes_of_serde() {
 }
 
 #[test]
+fn a_snapshot_holds_a_unit_inside_a_tagged_or_untagged_enum_and_inside_flatten() {
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    struct Outcome {
+        result: Result<(), String>,
+        marker: std::marker::PhantomData<u8>,
+        retry: Option<u8>,
+    }
+
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Job {
+        Done(Outcome),
+        Flat {
+            #[serde(flatten)]
+            outcome: Outcome,
+        },
+        #[serde(untagged)]
+        Bare(Outcome),
+    }
+
+    let outcome = || Outcome { result: Ok(()), marker: std::marker::PhantomData, retry: None };
+    let jobs = vec![Job::Done(outcome()), Job::Flat { outcome: outcome() }, Job::Bare(outcome())];
+    assert_eq!(load(save(jobs.clone()).path()), Ok(jobs));
+}
+
+#[test]
+fn a_snapshot_holds_a_set_that_is_written_as_a_list_in_any_order() {
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    #[serde(into = "Vec<u32>")]
+    struct Listed(HashSet<u32>);
+
+    impl From<Listed> for Vec<u32> {
+        fn from(Listed(set): Listed) -> Self {
+            set.into_iter().collect()
+        }
+    }
+
+    let set = Listed((0..100).collect());
+    assert_eq!(load(save(set.clone()).path()), Ok(set));
+}
+
+#[test]
 fn a_new_release_may_swap_fields_and_add_fields_with_defaults() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Before {

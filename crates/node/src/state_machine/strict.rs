@@ -241,6 +241,15 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
         self.inner.expecting(formatter)
     }
 
+    fn visit_none<E: de::Error>(self) -> Result<V::Value, E> {
+        // CBOR has one `null` for `None` and `()`. From its copy of a part, serde reads a unit as
+        // either of them, but a `None` only as that.
+        if self.scope.takes_any && is_serdes_own::<V>() {
+            return self.inner.visit_unit();
+        }
+        self.inner.visit_none()
+    }
+
     fn visit_some<D: Deserializer<'de>>(self, value: D) -> Result<V::Value, D::Error> {
         self.inner.visit_some(self.scope.descend()?.wrap(value))
     }
@@ -284,7 +293,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     }
 
     forward_visit! {
-        visit_none(); visit_unit(); visit_bool(value: bool); visit_char(value: char);
+        visit_unit(); visit_bool(value: bool); visit_char(value: char);
         visit_i8(value: i8); visit_i16(value: i16); visit_i32(value: i32); visit_i64(value: i64);
         visit_u8(value: u8); visit_u16(value: u16); visit_u32(value: u32); visit_u64(value: u64);
         visit_i128(value: i128); visit_u128(value: u128);
