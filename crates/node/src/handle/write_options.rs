@@ -101,8 +101,17 @@ impl Default for WriteOptions {
     }
 }
 
-/// A write that is committed and applied.
+/// A write that is committed and applied. The compiler warns if it is dropped unread:
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # use outrigger_node::{Node, StateMachine, WriteError, WriteOptions};
+/// # async fn run<S: StateMachine>(node: Node<S>, command: S::Command) -> Result<(), WriteError> {
+/// node.write_with(command, WriteOptions::new()).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[must_use = "its `reply` may be a refusal of the command"]
 #[non_exhaustive]
 pub struct Written<R> {
     /// What the state machine has returned.
