@@ -11,6 +11,7 @@ mod histories;
 mod hostile;
 mod path_failover;
 mod peers;
+mod revocation;
 mod samples;
 mod tls;
 mod transport;

@@ -356,7 +356,7 @@ async fn plaintext_and_tls_refuse_each_other_and_report_the_cause() {
 }
 
 #[tokio::test]
-async fn renewed_certificates_apply_to_new_connections_only() {
+async fn renewed_certificates_keep_a_connection_until_they_revoke_its_peer() {
     let Pair { mut authority, a, b } = pair();
     let (listener, mut acceptor) = listen(&b).await;
     let (_first, mut dialler) = dial_listener(&listener, &a);
@@ -366,8 +366,6 @@ async fn renewed_certificates_apply_to_new_connections_only() {
     let _greeting = acceptor.frame().await;
     open(&accepted);
 
-    // The host of A is revoked. B loads the new revocation list and rejects A.
-    authority.revoked_serials = vec![10];
     let h2 = authority.host("h2", 22);
     let tls = b.tls.clone().unwrap();
     tls.renew(authority.sign(params_for(&instance(B), 23), Some(&h2))).unwrap();
@@ -377,16 +375,23 @@ async fn renewed_certificates_apply_to_new_connections_only() {
         "an expired certificate is rejected"
     );
 
+    let commit = Message::Commit { commit: Lsn(4096), retain_from: Lsn(0) };
+    send(&dialled, &commit);
+    assert_eq!(acceptor.frame().await.0.message, commit);
+
+    // The host of A is revoked. B loads the new revocation list, and closes A's connection.
+    authority.revoked_serials = vec![10];
+    tls.renew(authority.sign(params_for(&instance(B), 25), Some(&h2))).unwrap();
+    send(&dialled, &commit);
+    let error = acceptor.closed().await.1.expect("it was closed for a reason").to_string();
+    assert!(error.contains("is no longer accepted: its certificate was revoked"), "{error}");
+
     let (_second, mut refused) = dial_listener(&listener, &a);
     // A dialler learns of the refusal with the first read.
     let _dialled = refused.connected().await;
     let (_, error) = refused.closed().await;
     assert!(error.expect("it was refused").to_string().contains("CertificateRevoked"));
     assert!(acceptor.try_next().is_none());
-
-    let commit = Message::Commit { commit: Lsn(4096), retain_from: Lsn(0) };
-    send(&dialled, &commit);
-    assert_eq!(acceptor.frame().await.0.message, commit);
 
     // A gets a certificate from a host that is not revoked, and can connect again.
     let h1 = authority.host("h1", 12);

@@ -91,6 +91,43 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     assert_eq!(app("kv get b").ok(), "2\n");
 }
 
+/// A gateway with a revoked certificate once went on reading and deleting rows.
+#[test]
+#[ignore = "slow"]
+fn a_revocation_cuts_off_a_connected_gateway_and_a_running_host() {
+    let cluster = hosts_with_certificates(PATIENT);
+    let ann = |line: &str| cluster.ask_until_ok(&format!("{line} --tls tls/operator-ann"));
+    cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
+
+    // A revoked party does not install the new list, so these copies keep the old one.
+    cluster.shell("cp -r tls/client-app app").ok();
+    let revoked = Gateway::start(&cluster, "--tls app --timeout 2");
+    let reader = Gateway::start(&cluster, "--tls tls/reader-bi --timeout 60");
+    let keys = ["a", "b", "c", "d", "e", "f"];
+    for key in keys {
+        eventually("the gateway writes", || revoked.put(key, "1").0 == 204);
+    }
+
+    cluster.ask("cert tls --revoke client-app").ok();
+    for host in 1..=2 {
+        let log = format!("grep -r 'closing a connection.*client app' data/sdw{host}");
+        eventually("each host has closed connections", || cluster.shell(&log).code == Some(0));
+    }
+    for key in keys {
+        let read = || revoked.ask(&format!("GET /row?key={key}")).0;
+        eventually("the gateway reads no more", || read() != 200);
+        assert_ne!(revoked.ask(&format!("DELETE /row?key={key}")).0, 204);
+        assert_eq!(reader.ask(&format!("GET /row?key={key}")), (200, "1".to_owned()));
+    }
+
+    // The host still runs and answers heartbeats, but its primary and its mirror are given up.
+    cluster.ask("cert tls --revoke host-sdw2").ok();
+    cluster.wait_for_state("-e --tls tls/operator-ann", "Roles Switched");
+    for key in keys {
+        ann(&format!("kv put {key} 2"));
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_revocation_that_has_not_reached_every_host_is_shown() {

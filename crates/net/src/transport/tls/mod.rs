@@ -4,10 +4,11 @@
 //! and early data are disabled. So is TLS session resumption, which would let a revoked certificate
 //! open new connections. An unauthenticated peer can occupy less than 64 KiB of memory.
 //!
-//! Authorization and certificate renewal are up to the caller. [`Tls::renew`] affects only new
-//! connections.
+//! Authorization and certificate renewal are up to the caller. [`Tls::renew`] closes the
+//! connections of peers that it no longer accepts, and leaves the others as they are.
 
 mod read_limit;
+mod revocable;
 mod trust;
 mod verify;
 
@@ -28,6 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use self::read_limit::ReadLimited;
+use self::revocable::{Peer, Peers, Revocable};
 pub use self::trust::{NameLists, Trust};
 pub use self::verify::certificate_uri;
 use self::verify::{ALGORITHMS, Purpose, Verifier};
@@ -38,7 +40,10 @@ use crate::peer_identity::{IdentityError, PeerIdentity};
 const PROTOCOL: &[u8] = b"outrigger";
 
 /// A connection whose two sides are authenticated.
-pub(crate) type SecureStream<S> = TlsStream<ReadLimited<S>>;
+pub(crate) type SecureStream<S> = Revocable<Handshaken<S>>;
+
+/// A connection right after its handshake.
+type Handshaken<S> = TlsStream<ReadLimited<S>>;
 
 /// Certificates and key of one side, and the certificates that it trusts.
 pub struct Credentials {
@@ -66,6 +71,7 @@ impl fmt::Debug for Credentials {
 #[derive(Clone)]
 pub struct Tls {
     current: Arc<RwLock<Arc<ActiveIdentity>>>,
+    peers: Arc<Peers>,
 }
 
 struct ActiveIdentity {
@@ -131,16 +137,20 @@ impl Tls {
     /// [`Error::Credentials`] if no peer would accept them.
     pub fn new(credentials: Credentials) -> Result<Self, Error> {
         let configured = Arc::new(configure(credentials)?);
-        Ok(Self { current: Arc::new(RwLock::new(configured)) })
+        Ok(Self { current: Arc::new(RwLock::new(configured)), peers: Arc::default() })
     }
 
     /// Replaces the certificates for new connections, also by those of another party.
+    ///
+    /// An open connection fails if its peer's certificate is now revoked, or its authority is no
+    /// longer trusted. A certificate that has merely expired since the handshake closes nothing.
     ///
     /// # Errors
     /// [`Error::Credentials`] if no peer would accept them; the current ones stay in use.
     pub fn renew(&self, credentials: Credentials) -> Result<(), Error> {
         let configured = Arc::new(configure(credentials)?);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = configured;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&configured);
+        self.peers.verify_again(&configured.verifier);
         Ok(())
     }
 
@@ -170,7 +180,7 @@ impl Tls {
         let own = self.current();
         let stream = own.connect(io, Arc::clone(&own.client)).await?;
         own.check_protocol(&stream)?;
-        finish_handshake(stream, &own)
+        self.finish_handshake(stream, &own)
     }
 
     /// As [`Tls::connect`], for another protocol with this ALPN name.
@@ -188,7 +198,7 @@ impl Tls {
         let own = self.current();
         let mut config = ClientConfig::clone(&own.client);
         config.alpn_protocols = vec![protocol.to_vec()];
-        finish_handshake(own.connect(io, Arc::new(config)).await?, &own)
+        self.finish_handshake(own.connect(io, Arc::new(config)).await?, &own)
     }
 
     /// Converts the error of the first read after [`Tls::connect`], which reports that the peer has
@@ -214,9 +224,9 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let own = self.current();
-        let (stream, identity) = own.accept(io, Arc::clone(&own.server)).await?;
+        let stream = own.accept(io, Arc::clone(&own.server)).await?;
         own.check_protocol(&stream)?;
-        Ok((stream, identity))
+        self.finish_handshake(stream, &own)
     }
 
     /// As [`Tls::accept`], for another protocol with this ALPN name.
@@ -234,7 +244,38 @@ impl Tls {
         let own = self.current();
         let mut config = own.other_server.clone();
         config.alpn_protocols = vec![protocol.to_vec()];
-        own.accept(io, Arc::new(config)).await
+        self.finish_handshake(own.accept(io, Arc::new(config)).await?, &own)
+    }
+
+    /// Identifies the peer of a handshake that `own` has performed, and subjects the connection to
+    /// later renewals.
+    fn finish_handshake<S: Unpin>(
+        &self,
+        mut stream: Handshaken<S>,
+        own: &Arc<ActiveIdentity>,
+    ) -> Result<(SecureStream<S>, PeerIdentity), Error> {
+        let peer_purpose = match stream {
+            TlsStream::Client(_) => Purpose::Server,
+            TlsStream::Server(_) => Purpose::Client,
+        };
+        let (io, session) = stream.get_mut();
+        io.lift_limit();
+        let chain = session.peer_certificates().unwrap_or_default();
+        let identity = own.identify(chain)?;
+
+        // ORDER: the peer is listed before the credentials are compared, so either this or `renew`
+        // applies a renewal that came during the handshake.
+        let peer = Arc::new(Peer::new(identity.clone(), chain.to_vec(), peer_purpose));
+        self.peers.add(&peer);
+        let current = self.current();
+        if !Arc::ptr_eq(own, &current) {
+            peer.verify_again(&current.verifier);
+        }
+        if let Some(rejection) = peer.rejection() {
+            return Err(Error::TlsHandshake { text: rejection.to_owned() });
+        }
+
+        Ok((Revocable::new(stream, peer), identity))
     }
 }
 
@@ -243,7 +284,7 @@ impl ActiveIdentity {
         &self,
         io: S,
         config: Arc<ClientConfig>,
-    ) -> Result<SecureStream<S>, Error> {
+    ) -> Result<Handshaken<S>, Error> {
         // Neither sent nor checked: a certificate names a party, not a machine.
         let server_name = ServerName::try_from("outrigger")
             .map_err(|error| Error::Credentials { text: error.to_string() })?;
@@ -255,16 +296,33 @@ impl ActiveIdentity {
         &self,
         io: S,
         config: Arc<ServerConfig>,
-    ) -> Result<(SecureStream<S>, PeerIdentity), Error> {
+    ) -> Result<Handshaken<S>, Error> {
         let stream = TlsAcceptor::from(config).accept(ReadLimited::new(io)).await;
-        finish_handshake(stream.map_err(|error| self.failed(error))?.into(), self)
+        Ok(stream.map_err(|error| self.failed(error))?.into())
+    }
+
+    /// Returns the party that a verified chain names.
+    fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<PeerIdentity, Error> {
+        let identity = match chain.split_first() {
+            Some((leaf, others)) => self.verifier.identity_of(leaf, others),
+            None => Err(IdentityError::NoCertificate),
+        };
+        let rejected = |error: IdentityError| Error::TlsHandshake { text: error.to_string() };
+        let identity = identity.map_err(rejected)?;
+
+        // In the name of an ordinary certificate, an `@` introduces no group.
+        if !matches!(self.verifier.trust, Trust::Listed(_)) {
+            self.identity.check_same_group(&identity).map_err(rejected)?;
+        }
+
+        Ok(identity)
     }
 
     /// Refuses an ordinary certificate whose owner has not chosen Outrigger's protocol.
     ///
     /// Other programs use the same certificate, and rustls accepts a peer that ignores ALPN. The
     /// network could otherwise divert one of their connections, which would have a member's rights.
-    fn check_protocol<S>(&self, stream: &SecureStream<S>) -> Result<(), Error> {
+    fn check_protocol<S>(&self, stream: &Handshaken<S>) -> Result<(), Error> {
         let is_ordinary = matches!(self.verifier.trust, Trust::Listed(_));
         if is_ordinary && stream.get_ref().1.alpn_protocol() != Some(PROTOCOL) {
             let text = "it uses another protocol inside TLS; check the port".to_owned();
@@ -283,29 +341,6 @@ impl ActiveIdentity {
             None => Error::Io { doing: "the TLS handshake", cause: error },
         }
     }
-}
-
-/// Completes the handshake: removes the read limit, and returns the peer's identity.
-fn finish_handshake<S>(
-    mut stream: SecureStream<S>,
-    own: &ActiveIdentity,
-) -> Result<(SecureStream<S>, PeerIdentity), Error> {
-    let (io, session) = stream.get_mut();
-    io.lift_limit();
-    let chain = session.peer_certificates().unwrap_or_default();
-    let identity = match chain.split_first() {
-        Some((leaf, others)) => own.verifier.identity_of(leaf, others),
-        None => Err(IdentityError::NoCertificate),
-    };
-    let rejected = |error: IdentityError| Error::TlsHandshake { text: error.to_string() };
-    let identity = identity.map_err(rejected)?;
-
-    // In the name of an ordinary certificate, an `@` introduces no group.
-    if !matches!(own.verifier.trust, Trust::Listed(_)) {
-        own.identity.check_same_group(&identity).map_err(rejected)?;
-    }
-
-    Ok((stream, identity))
 }
 
 /// Selects the cryptographic library explicitly, because a process can contain several.
