@@ -89,6 +89,7 @@ pub mod internals {
     pub use crate::peer_identity::{
         IdentityError, MAX_NAME_BYTES, PeerIdentity, agent_id, is_valid_name,
     };
+    pub use crate::same_user::is_ambiguous_user;
     #[cfg(feature = "tls")]
     pub use crate::transport::tls::{Credentials, NameLists, Trust, certificate_uri};
     pub use crate::transport::{

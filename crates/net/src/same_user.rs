@@ -19,6 +19,10 @@ const ROOT: u32 = 0;
 ///
 /// Only Linux can tell the user. Other systems admit every connection from a loopback address.
 ///
+/// Only the last hop counts, so a forwarder that root or this user runs admits all of its clients.
+/// In a user namespace, Linux reports every unmapped user as the overflow user, usually 65534. A
+/// process that runs as that user there cannot recognize its own connections, and refuses them too.
+///
 /// # Errors
 /// [`ErrorKind::PermissionDenied`] if the peer is another user, is on another host or in another
 /// network namespace, or has closed its socket. Any other error means that the system could not be
@@ -34,7 +38,16 @@ pub fn check_same_user(connection: &impl AsFd) -> io::Result<()> {
 
     let own = rustix::process::geteuid().as_raw();
     let who = match platform().socket_owner(peer, local) {
-        Ok(Some(user)) if user == own || user == ROOT => return Ok(()),
+        Ok(Some(user)) if user == own || user == ROOT => {
+            if !is_ambiguous_user(user)? {
+                return Ok(());
+            }
+            let message = format!(
+                "this port admits only its own user and root, but its user namespace reports every \
+                 unmapped user as {user} too, so its process must run as another user"
+            );
+            return Err(io::Error::new(ErrorKind::PermissionDenied, message));
+        }
         Ok(Some(user)) => format!("user {user}"),
         Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
         Err(_) if peer.ip().is_loopback() => return Ok(()),
@@ -42,6 +55,15 @@ pub fn check_same_user(connection: &impl AsFd) -> io::Result<()> {
     };
     let message = format!("this port admits only user {own} and root, and not {who}");
     Err(io::Error::new(ErrorKind::PermissionDenied, message))
+}
+
+/// Returns whether this is the overflow id of a user namespace, which stands for every user that the
+/// namespace does not map, and so proves nothing about an owner.
+///
+/// # Errors
+/// The system could not be asked.
+pub fn is_ambiguous_user(user: u32) -> io::Result<bool> {
+    platform().is_ambiguous_user(user)
 }
 
 #[cfg(test)]

@@ -181,3 +181,33 @@ fn without_tls_a_stranger_is_refused_by_the_cluster_and_by_the_gateway() {
         assert!(as_stranger(&request).ok().contains(status), "{option}");
     }
 }
+
+/// Linux reports every user that a namespace does not map as 65534, so a process that ran as that user
+/// once admitted them all.
+#[test]
+#[ignore = "needs root"]
+fn the_overflow_user_of_a_namespace_is_nobodys_own() {
+    let cluster = Hosts::new(2, 2, "");
+    let in_namespace = |user: u32, line: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--user", &format!("--map-user={user}"), BINARY]).args(line.split(' '));
+        command.current_dir(cluster.path("")).env("XDG_CONFIG_HOME", cluster.path("config"));
+        Process::capture(&mut command).unwrap()
+    };
+
+    for (user, reason) in [(1000, "and not user 65534"), (65534, "every unmapped user as 65534")] {
+        let mut gateway =
+            in_namespace(user, "kv serve --listen 127.0.0.1:0 --cluster cluster.toml");
+        let line = gateway.next_line().unwrap();
+        let (host, port) = line.strip_prefix("listening ").unwrap().split_once(':').unwrap();
+
+        let answer = cluster.shell(&format!(
+            "setpriv --reuid {STRANGER} --regid {STRANGER} --clear-groups /bin/bash -c \
+             'exec 3<>/dev/tcp/{host}/{port}; printf \"GET /row?key=a HTTP/1.0\\r\\n\\r\\n\" >&3; cat <&3'"
+        ));
+        assert!(answer.out.contains(" 403 ") && answer.out.contains(reason), "{}", answer.out);
+    }
+
+    let agent = in_namespace(65534, "agent --config data/sdw1/etc/agent.toml").finish();
+    assert!(agent.err.contains("stands for every unmapped user"), "{}", agent.err);
+}

@@ -12,6 +12,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use outrigger_net::internals::is_ambiguous_user;
 use outrigger_node::Error;
 use rustix::fs::{FileType, Mode, lgetxattr};
 use rustix::io::Errno;
@@ -89,6 +90,13 @@ pub(crate) fn resolve(path: &Path) -> io::Result<Resolution> {
         let entry = Entry::read(&resolved)?;
         if let Some(exposure) = entry.exposure(agent) {
             return Ok(Resolution::Exposed(format!("{} {exposure}", resolved.display())));
+        }
+        if is_ambiguous_user(entry.owner.user)? {
+            return Ok(Resolution::Exposed(format!(
+                "{} belongs to user {}, which stands for every unmapped user in this user namespace",
+                resolved.display(),
+                entry.owner.user
+            )));
         }
 
         if entry.file_type == FileType::Symlink {

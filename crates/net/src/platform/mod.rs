@@ -5,6 +5,8 @@
 
 #[cfg(target_os = "linux")]
 mod socket_owner;
+#[cfg(target_os = "linux")]
+mod user_namespace;
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -29,6 +31,9 @@ pub(crate) trait Platform {
 
     /// Returns the user who has a TCP socket open at `from` that is connected to `to`.
     fn socket_owner(&self, from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>>;
+
+    /// Returns whether the system reports this id for all users that it cannot name.
+    fn is_ambiguous_user(&self, user: u32) -> io::Result<bool>;
 }
 
 struct Portable;
@@ -48,6 +53,10 @@ impl Platform for Portable {
 
     fn socket_owner(&self, _: SocketAddr, _: SocketAddr) -> io::Result<Option<u32>> {
         Err(ErrorKind::Unsupported.into())
+    }
+
+    fn is_ambiguous_user(&self, _: u32) -> io::Result<bool> {
+        Ok(false)
     }
 }
 
@@ -80,6 +89,10 @@ mod linux {
                 io::ErrorKind::Unsupported => io::Error::other(error),
                 _ => error,
             })
+        }
+
+        fn is_ambiguous_user(&self, user: u32) -> io::Result<bool> {
+            super::user_namespace::is_ambiguous(user)
         }
     }
 }
