@@ -21,6 +21,7 @@ mod name;
 mod path;
 #[cfg(feature = "pem")]
 mod pem_file;
+mod secret_file;
 mod table;
 mod text;
 mod variable;
@@ -40,6 +41,7 @@ pub use name::parse_name;
 pub use path::{Absolute, parse_absolute, parse_path, shell_word};
 #[cfg(feature = "pem")]
 pub use pem_file::PemFile;
+pub use secret_file::check_not_public;
 pub use table::{Key, Table, closest, key_help, key_table};
 #[doc(hidden)]
 pub use table::{check_value, read_table, read_value};

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use outrigger::NodeConfig;
 use outrigger_input::{
-    Address, ConfigFile, Format, InvalidKey, Table, parse_config, read_text, split_address, table,
+    Address, ConfigFile, Format, InvalidKey, Table, check_not_public, parse_config, read_text,
+    split_address, table,
 };
 use serde::{Deserialize, Deserializer};
 
@@ -71,7 +72,14 @@ impl Format for WhenFull {
 
 impl Config {
     pub(crate) fn read(path: &Path) -> Result<Self> {
-        parse_config::<Self>(path, &read_text(path)?)?.complete()
+        let config = parse_config::<Self>(path, &read_text(path)?)?;
+
+        let servers = Endpoint::parse_in(&config.postgresql, Environment::new())?;
+        if servers.iter().any(|server| server.setting("password").is_some()) {
+            check_not_public(path)
+                .context("`postgresql` has a password; move it to a `passfile`")?;
+        }
+        config.complete()
     }
 
     #[cfg(test)]

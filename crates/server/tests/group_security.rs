@@ -100,7 +100,7 @@ fn the_command_takes_a_secret_from_a_file_or_the_environment_and_nothing_shows_i
     let node = Node::<Counter>::open_blocking(config.with_tls(secret.clone())).unwrap();
 
     let file = dir.path().join("shared").display().to_string();
-    std::fs::write(&file, secret.expose()).unwrap();
+    outrigger_wal::internals::disk::write_private(&file, secret.expose()).unwrap();
     let group = |arguments: &[&str], variable: Option<&Secret>| {
         let mut command = Command::new(BINARY);
         command.args(["group", "--peers", &address]).args(arguments);

@@ -14,7 +14,7 @@ use super::config::{CertificateFiles, Mode, TlsConfig};
 use super::directory::{FileStamps, IdentityDirectory};
 use super::expiry::Expiry;
 use super::revocations::Revocations;
-use super::secret::{Secret, check_is_no_secret, warn_if_public};
+use super::secret::{Secret, check_is_no_secret};
 use super::{ProcessKind, derived_authority};
 use crate::error::{Error, ErrorKind};
 
@@ -73,7 +73,6 @@ impl Certificates {
             Mode::SecretFile(path) => Self::from_secret(&Secret::from_file(path)?, kind),
             Mode::SecretVariable(name) => Self::from_secret(&Secret::from_env(name)?, kind),
             Mode::Files(files) => {
-                warn_if_public(&files.key);
                 Self::from_files(Source::Ordinary(Box::new(files.with_absolute_paths()?)), kind)
             }
         }

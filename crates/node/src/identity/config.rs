@@ -70,7 +70,7 @@ impl CertificateFiles {
     ///   key usage, that must include both `serverAuth` and `clientAuth`.
     /// - `key` holds its unencrypted key, as PKCS#1, SEC1 or PKCS#8. It can be the same file as
     ///   `certificate`. Keys and signatures are RSA, ECDSA on P-256 or P-384 with SHA-256 or
-    ///   SHA-384, or Ed25519.
+    ///   SHA-384, or Ed25519. A key that every user of the machine can read is refused.
     /// - `members` are the certificates that may be nodes, and must include this node's. Each of
     ///   them can read and change the state, so choose [`Names::AnyLeaf`] only if the authority
     ///   signs for nobody else.

@@ -3,7 +3,7 @@
 //! The files need not change together. A certificate that does not match its key is refused like
 //! any other unusable file, so the old pair stays in use until the second file has followed.
 
-use outrigger_input::PemFile;
+use outrigger_input::{PemFile, check_not_public};
 use outrigger_net::Names;
 use outrigger_net::internals::{Credentials, NameLists, Trust};
 
@@ -39,9 +39,13 @@ impl CertificateFiles {
             clients: self.clients.clone(),
         };
 
+        let trusted_roots = PemFile::read(&self.authority)?.certificates()?;
+        let chain = PemFile::read(&self.certificate)?.certificates()?;
+        check_not_public(&self.key)?;
+
         let credentials = Credentials {
-            trusted_roots: PemFile::read(&self.authority)?.certificates()?,
-            chain: PemFile::read(&self.certificate)?.certificates()?,
+            trusted_roots,
+            chain,
             key: PemFile::read(&self.key)?.key()?,
             revocation_lists: Vec::new(),
             trust: Trust::Listed(lists),

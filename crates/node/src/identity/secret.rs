@@ -1,11 +1,10 @@
 //! The secret that the nodes of a group share, and the rules that a secret must meet.
 
 use std::fmt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::str::FromStr;
 
-use outrigger_input::{read_text, variable};
+use outrigger_input::{check_not_public, read_text, variable};
 
 use crate::error::{Error, ErrorKind};
 
@@ -65,18 +64,17 @@ impl Secret {
         Ok(Self(bytes.iter().map(|byte| format!("{byte:02x}")).collect()))
     }
 
-    /// Reads a secret from a file. It logs a warning if the file's mode lets every user read it.
+    /// Reads a secret from a file.
     ///
     /// # Errors
-    /// The file cannot be read, or holds no valid secret.
+    /// The file cannot be read, or holds no valid secret. It is also refused if its mode lets every
+    /// user read or write it, unless a directory above it keeps them out.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         check_is_no_secret(path)?;
+        check_not_public(path)?;
 
-        let text = read_text(path)?;
-        warn_if_public(path);
-
-        text.parse().map_err(|error: Error| Error::at(path, error))
+        read_text(path)?.parse().map_err(|error: Error| Error::at(path, error))
     }
 
     /// Reads a secret from the environment variable `name`. Child processes inherit it from there,
@@ -189,20 +187,6 @@ pub(super) fn check_is_no_secret(path: &Path) -> Result<(), Error> {
 
     let message = "a path for TLS does not exist, and is not shown because it looks like a secret";
     Err(Error::new(ErrorKind::Config, message).with_advice("put the secret into a file"))
-}
-
-/// Warns of a key or a secret that every user may read.
-///
-/// Outrigger's own keys are refused in that case. But the mode of the embedder's files does not
-/// show who can reach them: Kubernetes mounts them with 0644 where only the pod sees them.
-pub(super) fn warn_if_public(path: &Path) {
-    if path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o007 != 0) {
-        tracing::warn!(
-            path = %path.display(),
-            "the mode of this file gives every user access; unless nobody else can reach it, as in \
-             a container, use chmod 600 and replace the key or secret in it"
-        );
-    }
 }
 
 #[cfg(test)]

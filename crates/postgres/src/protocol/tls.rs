@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use outrigger_input::PemFile;
+use outrigger_input::{PemFile, check_not_public};
 use ring::digest::{SHA256, SHA384, SHA512, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
@@ -66,6 +66,7 @@ fn client_config(endpoint: &Endpoint) -> Result<ClientConfig> {
     };
     let key_path =
         endpoint.file("sslkey", ".postgresql/postgresql.key").context("sslkey is missing")?;
+    check_not_public(&key_path)?;
     let chain = PemFile::read(&chain_path)?.certificates()?;
     builder.with_client_auth_cert(chain, PemFile::read(&key_path)?.key()?).with_context(|| {
         format!(

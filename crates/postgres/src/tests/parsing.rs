@@ -1,6 +1,9 @@
 //! Tests that input from servers, clients and administrators is parsed correctly and never causes a
 //! panic.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
 use outrigger_input::{Table, key_table};
 
 use super::inputs::run_inputs;
@@ -105,6 +108,24 @@ fn the_first_matching_line_of_the_password_file_counts() {
 }
 
 #[test]
+fn a_file_that_every_user_can_read_may_not_have_a_password() {
+    // Every user can reach this directory, unlike some values of `TMPDIR`.
+    let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+    let read = |conninfo: &str, mode| {
+        let keys = "address = 'a:1'\npeers = ['a:1']\ndata_dir = '/data'\nplaintext = true";
+        fs::write(&file, format!("{keys}\npostgresql = '{conninfo}'")).unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+        Config::read(file.path()).map(drop).map_err(|error| format!("{error:#}"))
+    };
+
+    assert_eq!(read("host=a", 0o644), Ok(()));
+    for conninfo in ["host=a password=x", "postgresql://ann:x@a"] {
+        assert_eq!(read(conninfo, 0o640), Ok(()));
+        assert!(read(conninfo, 0o644).unwrap_err().contains("every user of this machine"));
+    }
+}
+
+#[test]
 fn the_packaged_file_is_valid_and_a_misspelled_key_is_not() {
     let text = &include_str!("../../../../deploy/outrigger-pg.toml").replace("HOST", "db1");
     Config::parse(text).unwrap();
@@ -186,13 +207,13 @@ fn the_reference_of_the_keys_is_derived_from_their_definitions() {
     keys.truncate(keys.len() - outrigger::NodeConfig::keys().len());
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/settings.md");
-    let page = std::fs::read_to_string(path).unwrap();
+    let page = fs::read_to_string(path).unwrap();
     let (before, rest) = page.split_at(page.find("\n## Tuning\n").unwrap());
     let (before, _) = before.rsplit_once("---|\n").unwrap();
     let derived = format!("{before}---|\n{}{rest}", key_table(keys));
 
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        return std::fs::write(path, derived).unwrap();
+        return fs::write(path, derived).unwrap();
     }
     assert_eq!(page, derived, "run this test with UPDATE_DOCS=1");
 }

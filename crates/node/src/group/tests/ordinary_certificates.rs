@@ -78,7 +78,7 @@ impl Authority {
         outcome.map(|(_, identity)| identity)
     }
 
-    /// Writes a new directory with the files and the mode that cert-manager's volume has.
+    /// Writes a new directory with the files of cert-manager's volume, which a group may read.
     fn issue(&self, params: &CertificateParams) -> PathBuf {
         let key = KeyPair::generate().unwrap();
         let leaf = params.signed_by(&key, &self.intermediate).unwrap();
@@ -89,7 +89,7 @@ impl Authority {
             [("ca.crt", self.root.pem()), ("tls.crt", chain), ("tls.key", key.serialize_pem())]
         {
             fs::write(dir.join(name), text).unwrap();
-            fs::set_permissions(dir.join(name), Permissions::from_mode(0o644)).unwrap();
+            fs::set_permissions(dir.join(name), Permissions::from_mode(0o640)).unwrap();
         }
         dir
     }
@@ -413,6 +413,27 @@ async fn only_an_equal_alternative_name_of_the_same_type_makes_a_member() {
     fs::write(foreign.join("ca.crt"), both).unwrap();
     let client = load(files(&foreign, Names::AnyLeaf), ProcessKind::Command).unwrap();
     assert_eq!(member_name(&client, &authority.trusting(&leaf("db"), NODE)).await, None);
+}
+
+#[tokio::test]
+async fn a_key_that_every_user_can_read_is_refused_at_the_start_and_at_a_reload() {
+    // Every user can reach this directory, unlike some values of `TMPDIR`.
+    let authority = Authority { dir: tempfile::tempdir_in("/tmp").unwrap(), ..Authority::new() };
+    let volume = authority.issue(&leaf("db"));
+    let chmod =
+        |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    chmod(authority.dir.path(), 0o755);
+    chmod(&volume, 0o755);
+    let node = load(files(&volume, Names::AnyLeaf), NODE).unwrap();
+
+    chmod(&volume.join("tls.key"), 0o644);
+    for kind in [NODE, ProcessKind::Command] {
+        let error = load(files(&volume, Names::AnyLeaf), kind).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Config);
+        assert!(error.to_string().contains("tls.key: holds a secret, but every user"), "{error}");
+    }
+    let is_reported = async || node.trouble().is_some_and(|it| it.contains("every user"));
+    eventually_async("the exposed key is reported", is_reported).await;
 }
 
 #[tokio::test]

@@ -1,9 +1,12 @@
 //! Tests of a group that has a shared secret.
 
+use std::fs::{Permissions, set_permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use outrigger_net::internals::rpc::RpcConnection;
 use outrigger_replica::ReadLevel;
+use outrigger_wal::internals::disk::write_private;
 
 use super::state::{config, open_all};
 use super::{Counters, Group, add, wait_for_ready, wait_for_role, wait_for_status};
@@ -184,11 +187,26 @@ async fn a_configuration_names_the_file_of_its_secret() {
     let group = Group::new(1);
     let secret = Secret::generate().unwrap();
     let path = group.dir.path().join("shared");
-    std::fs::write(&path, format!("{}\n", secret.expose())).unwrap();
+    write_private(&path, format!("{}\n", secret.expose())).unwrap();
 
     let config = parse_config(&group, &format!("tls = {{ secret_file = {path:?} }}"));
     let _node = Node::<Counters>::open(config).await.unwrap();
     read_as_operator(&group, secret).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_does_not_open_with_a_secret_that_every_user_can_read() {
+    let group = Group::new(1);
+    // Every user can reach this directory, unlike some values of `TMPDIR`.
+    let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+    let path = file.path();
+    write_private(path, Secret::generate().unwrap().expose()).unwrap();
+    set_permissions(path, Permissions::from_mode(0o644)).unwrap();
+
+    let config = parse_config(&group, &format!("tls = {{ secret_file = {path:?} }}"));
+    let error = Node::<Counters>::open(config).await.map(drop).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Config);
+    assert!(error.to_string().contains("every user of this machine has access"), "{error}");
 }
 
 #[tokio::test]
