@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use outrigger::replica::Register;
+use outrigger::tls::Secret;
 use outrigger::wal::Lsn;
 use outrigger_testkit::{CommandResult, Process, eventually, run};
 use rustix::process::Signal;
@@ -97,7 +98,49 @@ fn a_log_is_replicated_without_the_calls_that_only_linux_has() {
     pair.wait_for(B, "primary; 500 records");
 }
 
+#[test]
+fn with_a_secret_every_port_refuses_a_client_that_lacks_it() {
+    let secret = Secret::generate().unwrap();
+    let pair = Pair { secret: Some(secret.expose().to_owned()), ..Pair::new() };
+    let _authority = pair.start(AUTHORITY);
+    let _primary = pair.start(A);
+    pair.wait_for(A, "primary; 0 records");
+    let _mirror = pair.start(B);
+    pair.wait_until_both_are_members();
+    pair.wait_for(B, "mirror in sync; 0 records");
+
+    let wrong = Secret::generate().unwrap();
+    for (secret, reason) in
+        [(None, "needs the secret"), (Some(wrong.expose().to_owned()), "secrets of the client")]
+    {
+        let stranger = pair.client_with(secret);
+        for refused in [stranger.append(A, 3), stranger.status(B), stranger.promote(B)] {
+            assert!(refused.error(1).contains(reason));
+        }
+    }
+    pair.wait_for(A, "primary; 0 records");
+
+    // During a rotation, a client signs with the first of its secrets.
+    let rotating = pair.client_with(Some(format!("{} {}", secret.expose(), wrong.expose())));
+    rotating.append(A, 3).ok();
+    pair.promote(B).ok();
+    pair.wait_for(B, "primary; 3 records");
+}
+
+#[test]
+fn without_a_secret_no_port_listens_off_loopback() {
+    let pair = Pair::new();
+    let dir = pair.dir.path().to_str().unwrap();
+    let [own, _, authority] = &pair.addresses;
+    for arguments in
+        [&["authority", dir, "0.0.0.0:0"][..], &["replica", dir, own, "0.0.0.0:0", authority]]
+    {
+        assert!(run(&mut pair.mirror(arguments)).error(1).contains("it needs OUTRIGGER_SECRET"));
+    }
+}
+
 struct Pair {
+    secret: Option<String>,
     dir: tempfile::TempDir,
     addresses: [String; NODES],
     clients: [String; NODES],
@@ -106,10 +149,17 @@ struct Pair {
 impl Pair {
     fn new() -> Self {
         Self {
+            secret: None,
             dir: tempfile::tempdir().unwrap(),
             addresses: unused_addresses(),
             clients: unused_addresses(),
         }
+    }
+
+    /// Returns a pair whose commands go to the servers of this one, with another secret.
+    fn client_with(&self, secret: Option<String>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        Self { secret, dir, addresses: self.addresses.clone(), clients: self.clients.clone() }
     }
 
     fn command(&self, side: usize) -> Command {
@@ -117,8 +167,14 @@ impl Pair {
         let dir = dir.to_str().unwrap();
         let authority = &self.addresses[AUTHORITY];
         match side {
-            AUTHORITY => mirror(&["authority", dir, authority]),
-            _ => mirror(&["replica", dir, &self.addresses[side], &self.clients[side], authority]),
+            AUTHORITY => self.mirror(&["authority", dir, authority]),
+            _ => self.mirror(&[
+                "replica",
+                dir,
+                &self.addresses[side],
+                &self.clients[side],
+                authority,
+            ]),
         }
     }
 
@@ -133,15 +189,15 @@ impl Pair {
     }
 
     fn append(&self, side: usize, count: usize) -> CommandResult {
-        run(&mut mirror(&["append", &self.clients[side], &count.to_string()]))
+        run(&mut self.mirror(&["append", &self.clients[side], &count.to_string()]))
     }
 
     fn promote(&self, side: usize) -> CommandResult {
-        run(&mut mirror(&["promote", &self.addresses[side], &self.addresses[AUTHORITY]]))
+        run(&mut self.mirror(&["promote", &self.addresses[side], &self.addresses[AUTHORITY]]))
     }
 
     fn status(&self, side: usize) -> CommandResult {
-        run(&mut mirror(&["status", &self.clients[side]]))
+        run(&mut self.mirror(&["status", &self.clients[side]]))
     }
 
     /// A replica that has just restarted may report a configuration from before its absence.
@@ -165,10 +221,11 @@ impl Pair {
             if status.out.starts_with(expected) { Ok(()) } else { Err(status.out + &status.err) }
         });
     }
-}
 
-fn mirror(arguments: &[&str]) -> Command {
-    let mut command = Command::new(example_path("mirror"));
-    command.args(arguments);
-    command
+    fn mirror(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(example_path("mirror"));
+        command.args(arguments).env_remove("OUTRIGGER_SECRET");
+        command.envs(self.secret.iter().map(|secret| ("OUTRIGGER_SECRET", secret)));
+        command
+    }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::counter::save;
-use crate::{Error, stop_signal, wire};
+use crate::{Error, random, stop_signal, wire};
 
 /// All that the authority stores, and its answer to every request.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub(crate) async fn run(dir: &Path, address: &str) -> Result<(), Error> {
     save(&file, &shard)?;
 
     let shard = Mutex::new(shard);
-    let listener = wire::listen(address)?;
+    let port = wire::Port::bind(address)?;
     let stop = stop_signal()?;
     println!("listening on {address}");
 
@@ -84,7 +84,7 @@ pub(crate) async fn run(dir: &Path, address: &str) -> Result<(), Error> {
         *shard = changed;
         Ok(shard.clone())
     };
-    std::thread::spawn(move || wire::serve(&listener, &answer));
+    std::thread::spawn(move || port.serve(&answer));
     stop.await;
 
     // A change may be under way, so the directory has to stay locked until the process has exited.
@@ -137,10 +137,4 @@ impl Shard {
         let replicas = &self.register.config()?.replicas;
         Some(replicas.iter().find(|replica| replica.addresses == [address])?.instance)
     }
-}
-
-fn random() -> Result<u128, Error> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| format!("no random numbers: {error}"))?;
-    Ok(u128::from_le_bytes(bytes))
 }

@@ -6,6 +6,7 @@
 mod authority;
 mod config_store;
 mod counter;
+mod login;
 mod replica;
 mod wire;
 
@@ -65,4 +66,10 @@ fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
             _ = interrupt.recv() => {}
         }
     })
+}
+
+fn random() -> Result<u128, Error> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| format!("no random numbers: {error}"))?;
+    Ok(u128::from_le_bytes(bytes))
 }

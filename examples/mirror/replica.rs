@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::replica::{CommitLoss, MirroredLog, MirroredLogOptions};
-use outrigger::tls::Secret;
 use outrigger::{ErrorKind, ReplicaSettings};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -15,11 +14,10 @@ use serde::{Deserialize, Serialize};
 use crate::authority::{self, ReplicaRequest};
 use crate::config_store::RemoteConfig;
 use crate::counter::Counter;
-use crate::{Error, stop_signal, wire};
+use crate::{Error, login, stop_signal, wire};
 
 /// Far below the defaults, so that a few thousand records make the primary recycle its log.
 const SEGMENT_BYTES: u64 = 1 << 20;
-const SECRET_VARIABLE: &str = "OUTRIGGER_SECRET";
 const RECORD: &[u8] = &[b'x'; 1024];
 const BATCH_RECORDS: usize = 200;
 /// Keeps a base backup that fails at once, as on a full disk, from being retried in a busy loop.
@@ -53,9 +51,7 @@ pub(crate) async fn run(
     options.log = shard.log;
 
     // Without a secret, a replica listens only on loopback, and admits only its own user.
-    if std::env::var_os(SECRET_VARIABLE).is_some() {
-        options.tls = Some(Secret::from_env(SECRET_VARIABLE)?.into());
-    }
+    options.tls = login::secret()?.map(Into::into);
 
     let mut log = open(options.clone(), authority.to_owned()).await?;
     let join = ReplicaRequest::Join { address: address.to_owned(), log: Some(log.log_id()) };
@@ -102,7 +98,7 @@ async fn open(options: MirroredLogOptions, authority: String) -> Result<Log, Err
 
 /// Passes the requests of clients to whichever log the caller puts into the result.
 fn serve_clients(address: &str) -> Result<Arc<Mutex<Option<Log>>>, Error> {
-    let listener = wire::listen(address)?;
+    let port = wire::Port::bind(address)?;
     let current = Arc::new(Mutex::new(None));
 
     let shared = Arc::clone(&current);
@@ -113,7 +109,7 @@ fn serve_clients(address: &str) -> Result<Arc<Mutex<Option<Log>>>, Error> {
             Request::Status => Ok(status(&log)),
         }
     };
-    std::thread::spawn(move || wire::serve(&listener, &answer));
+    std::thread::spawn(move || port.serve(&answer));
     Ok(current)
 }
 
