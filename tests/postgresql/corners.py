@@ -16,6 +16,12 @@ from harness import REPOSITORY, browser  # lab.py has put it on the path
 ARCHIVE = "cmp -s %p archive/%f || { test ! -e archive/%f && cp %p archive/new && mv archive/new archive/%f; }"
 
 
+def working_archive():
+    """Returns an `archive_command`, without which a primary that has no standby is not protected."""
+    run("mkdir archive")
+    return ARCHIVE
+
+
 def of_two_standbys_on_the_same_timeline_only_one_commits():
     group, a, b, c = protected(3)
     writers = Writers(a).commit()
@@ -179,7 +185,7 @@ def proxy_of(server, change):
 def a_flipped_bit_in_the_stream_is_refused_and_fails_no_node():
     a, received = Server("a").create(), b"xxxxxxxy"
     with proxy_of(a, lambda data: data.replace(b"xxxxxxxx", received)) as proxy:
-        group = Group([proxy]).protect(a)
+        group = Group([proxy], archive_command=working_archive()).protect(a)
         a.write_alone(1000)
         waiting = assert_refused(group, a, "the checksum of a record is wrong")
         received = b"xxxxxxxx"
@@ -229,7 +235,7 @@ def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
 
 
 def a_mirror_with_a_corrupt_or_missing_segment_is_rebuilt():
-    group, a = protected(1)
+    group, a = protected(1, archive_command=working_archive())
     a.write_alone(3_000_000)
     for damage in ["sed -i s/xxx/xyx/", "rm"]:
         Writers(a).commit().stop()
@@ -296,7 +302,7 @@ def the_group_logs_in_as_libpq_does():
         echo crlnumber=number >>ca.cnf; echo 01 >number; $ca -gencrl -out empty.crl
         $ca -revoke a/server.crt; $ca -gencrl -out revoked.crl
         mkdir .postgresql; cp empty.crl .postgresql/root.crl""")
-    group = Group([a.configure(ssl="on")], size=1).protect(a)
+    group = Group([a.configure(ssl="on")], size=1, archive_command=working_archive()).protect(a)
     base = f"hostaddr={a.host} user=outrigger sslrootcert=root.crt"
     for conninfo, words in [
         (f"{base} host=db.example sslmode=verify-full channel_binding=require", None),
@@ -316,7 +322,7 @@ def the_group_logs_in_as_libpq_does():
 
 
 def a_client_needs_a_certificate_and_only_an_operator_may_fence():
-    group, a = protected(1, size=1)
+    group, a = protected(1, size=1, archive_command=working_archive())
     run("outrigger cert foreign --operator eve; cp tls/reader-bob/authority.pem foreign/operator-eve")
 
     def identify(tls, more, code):
@@ -417,7 +423,7 @@ def a_standby_of_another_primary_cannot_take_over():
 
 
 def one_copy_beside_a_witness_acknowledges_nothing():
-    group, a = protected(1, replicas=2)
+    group, a = protected(1, replicas=2, archive_command=working_archive())
     group.shows("protected", 0)
     group.nodes[1].kill()
     waiting = assert_refused(group, a, "not streaming")

@@ -5,9 +5,13 @@ import signal
 import urllib.error
 from pathlib import Path
 
-from corners import ARCHIVE
+import psycopg2
+from psycopg2.extras import LogicalReplicationConnection
+
+from corners import ARCHIVE, working_archive
 from failovers import assert_complete, assert_refused, protected
-from lab import PGBIN, PORT, USER, Group, Server, Writers, main, number, run, run_as_self, until
+from lab import (PGBIN, PORT, USER, Group, Party, Server, Writers, main, number, run, run_as_self,
+                 until)
 from harness import browser  # lab.py has put it on the path
 
 MIB = 1 << 20
@@ -149,7 +153,54 @@ def a_higher_limit_or_an_unlisted_standby_ends_the_wait():
     group.restart(postgresql=f"host={a.host} user=outrigger")
     write(a, 20)
     assert_complete(a, waiting.commit())
-    group.shows("no standby is listed", 0)
+    assert "no standby is listed" in group.shows("not protected\n")
+
+
+def a_standby_that_is_not_listed_keeps_the_group_from_reporting_protection():
+    """`state` once said `protected`, and the failover to that standby then lost every commit."""
+    group, a = protected(1, size=1)
+    b, c = Server("b").copy(a).follow(a), Server("c").copy(a)
+    assert "no standby is listed" in group.shows("not protected\n")
+    assert health(group.nodes[0]) == 503
+
+    group.restart(postgresql=f"host={a.host},{b.host} user=outrigger")
+    group.shows("protected", 0)
+
+    for source in a, b:
+        c.follow(source)
+        assert group.shows('more standbys stream ("b", "c")').startswith("needs attention")
+        c.stop()
+        group.shows("protected", 0)
+
+    c.follow(a)
+    group.shows("more standbys stream")
+    group.restart(archive_command=working_archive())
+    group.shows("protected", 0)
+
+
+def receivers_that_cannot_take_over_are_not_taken_for_standbys():
+    group, a, b = protected(size=1)
+    b.follow(a)
+    run("mkdir plain named")
+
+    def connected(name):
+        until(lambda: a.sql(f"select pid from pg_stat_replication where application_name = '{name}'"),
+              what=f"{name} is connected")
+
+    Party("plain").spawn(f"pg_receivewal -h {a.host} -D plain")
+    connected("pg_receivewal")
+    with contextlib.closing(psycopg2.connect(host=a.host, application_name="subscriber",
+                                             connection_factory=LogicalReplicationConnection)):
+        connected("subscriber")
+        group.shows("protected", 0)
+
+    Party("named").spawn(f"pg_receivewal -d 'host={a.host} application_name=tape' -D named")
+    group.shows('more standbys stream ("b", "tape")')
+    a.sql("grant pg_read_all_stats to outrigger")
+    group.shows("protected", 0)
+
+    Server("c").copy(a).follow(a)
+    group.shows('more standbys stream ("b", "c")')
 
 
 def a_mirror_ends_the_wait_if_the_primary_node_does_not_see_the_standby():

@@ -8,7 +8,7 @@ from pathlib import Path
 import psycopg2
 from psycopg2.extras import PhysicalReplicationConnection
 
-from corners import ARCHIVE
+from corners import ARCHIVE, working_archive
 from failovers import assert_complete, protected
 from lab import PORT, REPOSITORY, Server, Writers, main, run, until
 from harness import browser  # lab.py has put it on the path
@@ -100,7 +100,7 @@ def the_role_goes_round_until_a_node_can_archive():
 
 
 def the_stream_gets_the_last_free_walsender():
-    group, a = protected(1, takeover="2s")
+    group, a = protected(1, takeover="2s", archive_command=working_archive())
     group.kill()
     until(lambda: not a.sql("select count(*) from pg_stat_replication"), what="all are free")
     others = [psycopg2.connect(host=a.host, connection_factory=PhysicalReplicationConnection)
@@ -189,7 +189,7 @@ def haproxy_follows_a_failover_and_needs_no_single_node():
 
 
 def state_warns_of_a_slot_limit_and_of_certificates_that_expire():
-    group, a = protected(1, size=1)
+    group, a = protected(1, size=1, archive_command=working_archive())
     assert "max_slot_wal_keep_size" not in group.shows("protected", 0)
     a.configure(max_slot_wal_keep_size="4GB")
     group.shows("max_slot_wal_keep_size is 4GB", 0)

@@ -60,6 +60,15 @@ fn a_standby_takes_over_from_a_full_group_with_every_commit() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn a_standby_that_is_not_listed_keeps_the_group_from_reporting_protection() {
+    run_case(
+        "retention.py",
+        "a_standby_that_is_not_listed_keeps_the_group_from_reporting_protection",
+    );
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn a_crash_inside_a_record_loses_nothing() {
     run_case("failovers.py", "a_crash_inside_a_record_loses_nothing");
 }

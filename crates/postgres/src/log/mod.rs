@@ -4,6 +4,7 @@
 
 mod catch_up;
 mod commit_wait;
+mod coverage;
 mod group_log;
 mod guarantee;
 mod history;
@@ -17,6 +18,7 @@ mod trimming;
 
 pub(crate) use catch_up::CatchUp;
 pub(crate) use commit_wait::{CommitWait, WaitCause};
+pub(crate) use coverage::{Receiver, Uncovered};
 pub(crate) use group_log::{Fence, Log, Server};
 pub(crate) use guarantee::{CommitGuarantee, StandbyNames};
 pub(crate) use history::{Branch, History, parse_position};

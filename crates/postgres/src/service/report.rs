@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use outrigger::{MemberStatus, NodeRole, ReadLevel};
 use serde::{Deserialize, Serialize};
 
-use super::survey::Survey;
+use super::survey::{Survey, TRIAL_NAME};
 use super::{ARCHIVE, Service};
 use crate::certificates::expiry_warning;
 use crate::log::{
@@ -253,6 +253,7 @@ impl Report {
         if self.servers.iter().all(|server| server.is_standby) {
             self.add_missing_primary(service, state);
         }
+        self.check_coverage(service, state, surveys.iter().flatten());
     }
 
     fn report_take_over_check(&mut self, standby: &str, state: &State) {
@@ -327,7 +328,7 @@ async fn log_in_and_survey(
     server: &Endpoint,
     state: &State,
 ) -> anyhow::Result<Survey> {
-    let as_standby = Purpose::Standby { name: "outrigger-pg", timeout: server.timeout };
+    let as_standby = Purpose::Standby { name: TRIAL_NAME, timeout: server.timeout };
     Client::connect(server, as_standby).await?;
 
     let survey = service.visit(server).await?;

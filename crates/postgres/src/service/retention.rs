@@ -11,9 +11,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::archive_command::OVERDUE;
+use super::survey::Survey;
 use super::{ARCHIVE, Kind, Primary, Report, Service};
 use crate::log::{
-    Checkpoint, Command, CommitWait, Log, LogLocation, Mode, Policy, State, WhenFull,
+    Checkpoint, Command, CommitWait, Log, LogLocation, Mode, Policy, State, Uncovered, WhenFull,
     parse_position,
 };
 use crate::protocol::{Client, Endpoint, Purpose};
@@ -179,22 +180,37 @@ impl Report {
         self.commits_wait = Some(wait);
     }
 
+    /// Reports that a failover could promote a server for which the group keeps no log.
+    pub(super) fn check_coverage<'a>(
+        &mut self,
+        service: &Service,
+        state: &State,
+        surveys: impl Iterator<Item = &'a Survey>,
+    ) {
+        // An observer promises nothing about a failover.
+        if state.mode != Some(Mode::Protect) {
+            return;
+        }
+
+        let own = own_policy(service);
+        let in_force = state.log.as_ref().and_then(|log| log.retention.policy.as_ref());
+        let receivers = surveys.flat_map(|survey| &survey.receivers);
+        let Some(uncovered) = Uncovered::find(in_force.unwrap_or(&own), receivers) else { return };
+
+        let kind = match uncovered {
+            Uncovered::NoStandby => Kind::NotProtected,
+            // A listed standby can still take over with every commit.
+            Uncovered::UnlistedStandby { .. } => Kind::Server,
+        };
+        self.add(kind, "postgresql", uncovered);
+    }
+
     /// Reports each listed server whose log is trimmed or fills much of the budget, also if it is
     /// away. The servers must have been surveyed after `log` was read.
     pub(super) fn check_needs(&mut self, log: &Log) {
         let Some(budget) = log.budget() else { return };
         let at_budget =
             if log.waits_for_standbys(self.mode) { "makes commits wait" } else { "trims them" };
-
-        let has_standby = log.retention.needs.keys().any(|server| *server != log.source.address);
-        if !has_standby && !log.has_archive() {
-            let message = format!(
-                "no standby is listed and the group has no archive, so a base backup needs the log \
-                 before {} from elsewhere",
-                Lsn(log.start)
-            );
-            self.note("postgresql", message);
-        }
 
         for (address, &recorded) in &log.retention.needs {
             if *address == log.source.address {

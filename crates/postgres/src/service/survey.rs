@@ -3,11 +3,22 @@
 use anyhow::Result;
 
 use super::Service;
-use crate::log::{CommitGuarantee, Log, Server, parse_position};
+use crate::log::{CommitGuarantee, Log, Receiver, Server, parse_position};
 use crate::protocol::{Client, Endpoint, Inspection, Purpose, identify};
 
 /// The name of each connected standby, and whether it has logged in with the group's role.
 const STANDBYS: &str = "select lower(application_name), usename = user from pg_stat_replication";
+
+/// The name under which a node tries its login as a standby.
+pub(super) const TRIAL_NAME: &str = "outrigger-pg";
+
+/// As `STANDBYS`, and whether each replays the log, which is NULL without the privilege to see that.
+/// Logical replication is connected to a database, and is left out.
+const RECEIVERS: &str = "
+    select lower(r.application_name), r.usename = user,
+           case when r.state is not null then r.replay_lsn is not null end
+    from pg_stat_replication r join pg_stat_activity a using (pid)
+    where a.datid is null";
 
 /// A `synchronous_commit` that is set for our own login hides the one that other clients get, so it
 /// is replaced by a message.
@@ -69,6 +80,8 @@ pub(super) struct Survey {
     pub(super) listed: String,
     /// The names of the connected standbys, including the group.
     pub(super) standbys: Vec<String>,
+    /// Who streams the physical log, apart from the group.
+    pub(super) receivers: Vec<Receiver>,
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
     pub(super) is_slot_lost: bool,
@@ -111,6 +124,19 @@ impl Service {
         Ok(Settings { guarantee, listed, standbys })
     }
 
+    async fn read_receivers(&self, client: &mut Client) -> Result<Vec<Receiver>> {
+        let mut receivers = Vec::new();
+        for row in client.query(RECEIVERS).await? {
+            let [name, has_our_role, replays] = &row[..] else { continue };
+            let is_node = has_our_role == "t" && (*name == self.config.name || name == TRIAL_NAME);
+            if !is_node {
+                let replays = (!replays.is_empty()).then(|| replays == "t");
+                receivers.push(Receiver { name: name.clone(), replays });
+            }
+        }
+        Ok(receivers)
+    }
+
     async fn survey(&self, client: &mut Client) -> Result<Survey> {
         let name = &self.config.name;
 
@@ -137,6 +163,7 @@ impl Service {
             keeps_log: keep_size != "0",
             listed,
             standbys,
+            receivers: self.read_receivers(client).await?,
             idle_slot: parse_position(&retained_from).ok(),
             is_slot_lost: is_lost == "t",
             slot_limits: client.query(SLOT_LIMITS).await?.concat(),
