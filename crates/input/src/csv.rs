@@ -122,6 +122,14 @@ impl<'a> Reader<'a> {
             return Err(refuse(format!("{cause}; remove those spaces in all lines")));
         }
 
+        if !header.is_quoted(header.fields.len() - 1) && header.text.ends_with([' ', '\t']) {
+            let cause =
+                "ends in a space or a tab, which would be part of the last name and its values";
+            return Err(refuse(format!(
+                "{cause}; remove it in all lines, or put that name in quotes"
+            )));
+        }
+
         let mut seen = HashSet::new();
         for (index, name) in header.iter().enumerate() {
             // R and pandas write their row numbers as a first column without a name.
@@ -434,6 +442,8 @@ mod tests {
             (&b"\n\n"[..], "line 3: is empty"),
             (b"k\0,\0v\0", "line 1: has NUL bytes"),
             (b"k, v\n", "line 1: has a space after each comma"),
+            (b"k,v\t\n1,2\t\n", "line 1: ends in a space or a tab"),
+            (b"k \n1 \n", "line 1: ends in a space or a tab"),
             (b"k,v\n \t\n1\n", "line 3: column 2"),
             (b"k,v,\n", "line 1: column 3 has no name"),
             (b"\"k\";\"v\"\n", "with commas as separators"),

@@ -26,7 +26,7 @@ pub fn to_export_line(key: &[u8], value: &[u8]) -> String {
     let line = plain(key).zip(plain(value)).map(|(key, value)| format!("{key}\t{value}"));
 
     // A spreadsheet writes a bare tab for an empty row.
-    let is_ambiguous = |line: &str| line == "\t" || is_header_line(line);
+    let is_ambiguous = |line: &str| line == "\t" || is_header_line(line) || is_padded_json(line);
     line.filter(|line| !is_ambiguous(line)).unwrap_or_else(|| row_to_json(key, value).to_string())
 }
 
@@ -40,12 +40,22 @@ pub fn is_header_line(line: &str) -> bool {
 #[must_use]
 pub fn parse_export_line(line: &str) -> Option<(Bytes, Bytes)> {
     if let Some((key, value)) = line.split_once('\t') {
-        if value.contains('\t') {
+        if value.contains('\t') || is_padded_json(line) {
             return None;
         }
         return Some((key.to_owned().into(), value.to_owned().into()));
     }
 
+    parse_json_line(line)
+}
+
+/// Returns whether a line is a row in JSON, although it has a tab. That would otherwise make the
+/// whole object a key or a value.
+fn is_padded_json(line: &str) -> bool {
+    line.trim_start().starts_with('{') && parse_json_line(line).is_some()
+}
+
+fn parse_json_line(line: &str) -> Option<(Bytes, Bytes)> {
     let object: Value = serde_json::from_str(line).ok()?;
     let field = |name: &str| match object.get(format!("{name}_base64")) {
         Some(encoded) => BASE64_STANDARD.decode(encoded.as_str()?).ok().map(Bytes::from),
@@ -59,6 +69,16 @@ pub fn parse_export_line(line: &str) -> Option<(Bytes, Bytes)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stray_tab_does_not_make_a_key_of_a_row_in_json() {
+        let json = r#"{"key":"k","value":"v"}"#;
+        assert_eq!(parse_export_line(&format!("{json}\t")), None);
+        assert_eq!(parse_export_line(&format!("\t{json}")), None);
+
+        let line = to_export_line(json.as_bytes(), b"");
+        assert_eq!(parse_export_line(&line), Some((json.into(), Bytes::new())));
+    }
 
     #[test]
     fn base64_under_a_plain_name_is_not_taken_for_text() {

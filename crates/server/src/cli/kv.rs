@@ -20,6 +20,7 @@ use serde_json::json;
 
 use super::admin_client::AdminClient;
 use super::confirm::DryRun;
+use crate::load::format::Format;
 use crate::load::rows::OnMalformed;
 use crate::load::{self, LoadOptions};
 use crate::output::{self, Lines, log_to_stderr, print_answer, print_bytes, print_json};
@@ -110,6 +111,9 @@ enum Verb {
         /// Column that holds the key in a CSV file [default: `key`, unless the file is an export]
         #[arg(long, value_name = "COLUMN")]
         key: Option<String>,
+        /// Read the file as an export, even if it could be a CSV file
+        #[arg(long, conflicts_with = "key")]
+        export: bool,
         /// How many rows may wait for their commits at once; those of one content (shard) are
         /// committed together
         #[arg(long, value_name = "N", default_value_t = 16384)]
@@ -224,11 +228,12 @@ impl Kv {
                 let users = if all_users { gateway::Users::All } else { gateway::Users::Own };
                 runtime.block_on(gateway::serve(&listen, users, &client, time_limit))
             }
-            Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
+            Verb::Load { file, key, export, in_flight, skip_malformed, rate, ack_log } => {
                 let on_malformed =
                     if skip_malformed { OnMalformed::Skip } else { OnMalformed::Refuse };
-                let (input, rows) =
-                    load::rows::Input::open_with_rows(&file, key.as_deref(), on_malformed)?;
+                let format =
+                    if export { Some(Format::Export) } else { key.as_deref().map(Format::csv) };
+                let (input, rows) = load::rows::Input::open_with_rows(&file, format, on_malformed)?;
                 let plan = format!("store the rows of {}", file.display());
                 runtime.block_on(self.dry_run.stop(&self.admin, [plan]))?;
 

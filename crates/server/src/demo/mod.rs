@@ -26,6 +26,7 @@ use outrigger_testkit::{Cluster, ClusterSpec, MemorySampler};
 use self::story::Story;
 use self::victim::{Kill, Victim};
 use self::work_dir::WorkDir;
+use crate::load::format::Format;
 use crate::load::rows::{Input, OnMalformed, airports};
 use crate::{Error, Verdict};
 
@@ -103,7 +104,7 @@ impl Demo {
     pub(crate) fn run(self) -> Result<Verdict, Error> {
         // The rows are checked before anything is started.
         let input = match self.input.as_ref().zip(self.key.as_ref()) {
-            Some((path, key)) => Input::open(path, Some(key), OnMalformed::Refuse)?,
+            Some((path, key)) => Input::open(path, Some(Format::csv(key)), OnMalformed::Refuse)?,
             None => airports()?,
         };
         let rows = input.rows()?.map(|row| row.map(|row| (row.key, row.value)));

@@ -28,13 +28,11 @@ impl ExportRows {
         }
     }
 
-    /// Returns whether the file is empty, or its first line has the form of an export.
-    pub(super) fn begins_export(mut self) -> bool {
-        match self.advance() {
-            Ok(true) => parse_export_line(&String::from_utf8_lossy(self.text())).is_some(),
-            Ok(false) => true,
-            Err(_) => false,
-        }
+    /// Returns the first line that is not empty, if there is one.
+    pub(super) fn first_line(mut self) -> Option<String> {
+        // A line that cannot be read in full is reported by the reader of its format.
+        let is_empty = self.advance().is_ok_and(|has_line| !has_line);
+        (!is_empty).then(|| String::from_utf8_lossy(self.text()).into_owned())
     }
 
     /// Reads the next line that is not empty.

@@ -8,6 +8,7 @@
 pub(crate) mod ack_log;
 mod csv_rows;
 mod export_rows;
+pub(crate) mod format;
 pub(crate) mod rate_limiter;
 mod read_ahead;
 pub(crate) mod rows;

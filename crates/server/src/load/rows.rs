@@ -14,11 +14,10 @@ use outrigger_input::csv::Error as RowError;
 
 use super::csv_rows::CsvRows;
 use super::export_rows::ExportRows;
+use super::format::Format;
 use super::read_ahead;
 use crate::Error;
 
-/// The column with the key, unless another one is named.
-const DEFAULT_KEY: &str = "key";
 /// Malformed rows that are reported one by one.
 const MAX_REPORTED: usize = 20;
 
@@ -33,8 +32,7 @@ enum Source {
 pub(crate) struct Input {
     source: Source,
     name: String,
-    /// The column of a CSV file that holds the key; `None` for an export.
-    key: Option<String>,
+    format: Format,
     on_malformed: OnMalformed,
     pub(crate) rows: u64,
     /// Number of rows whose key an earlier row has.
@@ -75,26 +73,27 @@ pub(super) fn hash_key(key: &[u8]) -> u128 {
 }
 
 impl Input {
-    /// Reads a file to its end and checks it. With a `key` it is a CSV file, and otherwise its first
-    /// line decides.
+    /// Reads a file to its end and checks it. Without a `format`, its name and its first line
+    /// decide.
     ///
     /// # Errors
-    /// The file cannot be read, is malformed, or lacks the column of the key.
+    /// The file cannot be read, is malformed, could have either format, or lacks the column of the
+    /// key.
     pub(crate) fn open(
         path: &Path,
-        key: Option<&str>,
+        format: Option<Format>,
         on_malformed: OnMalformed,
     ) -> Result<Self, Error> {
-        Self::open_unchecked(path, key, on_malformed)?.check()
+        Self::open_unchecked(path, format, on_malformed)?.check()
     }
 
     /// As [`Input::open`], and returns the rows too. A thread encodes the first ones meanwhile.
     pub(crate) fn open_with_rows(
         path: &Path,
-        key: Option<&str>,
+        format: Option<Format>,
         on_malformed: OnMalformed,
     ) -> Result<(Self, impl Iterator<Item = Result<Row, Error>> + use<>), Error> {
-        let input = Self::open_unchecked(path, key, on_malformed)?;
+        let input = Self::open_unchecked(path, format, on_malformed)?;
         let rows = read_ahead::start(input.clone())?;
         Ok((input.check()?, rows))
     }
@@ -103,30 +102,33 @@ impl Input {
     pub(crate) fn embedded(
         name: &str,
         text: &'static str,
-        key: Option<&str>,
+        format: Option<Format>,
     ) -> Result<Self, Error> {
-        Self::new(Source::Text(text), name.to_owned(), key, OnMalformed::Refuse)?.check()
+        Self::new(Source::Text(text), name.to_owned(), format, OnMalformed::Refuse)?.check()
     }
 
     fn open_unchecked(
         path: &Path,
-        key: Option<&str>,
+        format: Option<Format>,
         on_malformed: OnMalformed,
     ) -> Result<Self, Error> {
-        Self::new(Source::File(path.to_owned()), path.display().to_string(), key, on_malformed)
+        Self::new(Source::File(path.to_owned()), path.display().to_string(), format, on_malformed)
     }
 
     fn new(
         source: Source,
         name: String,
-        key: Option<&str>,
+        format: Option<Format>,
         on_malformed: OnMalformed,
     ) -> Result<Self, Error> {
-        let is_export = key.is_none() && ExportRows::new(source.open()?).begins_export();
+        let format = match format {
+            Some(format) => format,
+            None => source.recognize(&name)?,
+        };
         Ok(Self {
             source,
             name,
-            key: (!is_export).then(|| key.unwrap_or(DEFAULT_KEY).to_owned()),
+            format,
             on_malformed,
             rows: 0,
             duplicates: 0,
@@ -170,9 +172,11 @@ impl Input {
 
     fn reader(&self) -> Result<Box<dyn RowReader>, Error> {
         let file = self.source.open()?;
-        Ok(match &self.key {
-            Some(key) => Box::new(CsvRows::new(file, key).map_err(|error| self.error(error))?),
-            None => Box::new(ExportRows::new(file)),
+        Ok(match &self.format {
+            Format::Csv { key } => {
+                Box::new(CsvRows::new(file, key).map_err(|error| self.error(error))?)
+            }
+            Format::Export => Box::new(ExportRows::new(file)),
         })
     }
 
@@ -186,6 +190,22 @@ impl Input {
 }
 
 impl Source {
+    fn recognize(&self, name: &str) -> Result<Format, Error> {
+        // Only an export can be empty, because it has no header.
+        let Some(line) = ExportRows::new(self.open()?).first_line() else {
+            return Ok(Format::Export);
+        };
+
+        Format::recognize(name, &line).ok_or_else(|| Error::Rows {
+            input: name.to_owned(),
+            line: None,
+            cause:
+                "its first line has a tab like a row of an export, but could also be the header \
+                    of a CSV file; pass --export or --key COLUMN to say which it is"
+                    .to_owned(),
+        })
+    }
+
     fn open(&self) -> Result<Box<dyn Read>, Error> {
         let path = match self {
             Self::Text(text) => return Ok(Box::new(text.as_bytes())),
@@ -203,7 +223,11 @@ impl Source {
 
 /// Returns the rows that ship with this program.
 pub(crate) fn airports() -> Result<Input, Error> {
-    Input::embedded("airports.csv", include_str!("../../data/airports.csv"), Some("faa"))
+    Input::embedded(
+        "airports.csv",
+        include_str!("../../data/airports.csv"),
+        Some(Format::csv("faa")),
+    )
 }
 
 #[cfg(test)]
@@ -223,9 +247,9 @@ mod tests {
         on_malformed: OnMalformed,
     ) -> Result<Input, Error> {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("rows.csv");
+        let path = dir.path().join("rows");
         std::fs::write(&path, text).unwrap();
-        let input = Input::open(&path, key, on_malformed)?;
+        let input = Input::open(&path, key.map(Format::csv), on_malformed)?;
         // Check the rows while the file exists.
         assert_eq!(input.rows().unwrap().count() as u64, input.rows);
         Ok(input)
@@ -234,7 +258,7 @@ mod tests {
     #[test]
     fn a_row_is_a_json_object_of_strings_in_the_order_of_the_columns() {
         let text = "z,a\n1,\"x, \"\"y\"\"\"\n2,NA\n1,\n";
-        let input = Input::embedded("rows", text, Some("z")).unwrap();
+        let input = Input::embedded("rows", text, Some(Format::csv("z"))).unwrap();
         assert_eq!((input.rows, input.duplicates), (3, 1));
         let rows: Vec<_> = input.rows().unwrap().map(Result::unwrap).collect();
         assert_eq!(rows[0].key, "1");
@@ -257,10 +281,27 @@ mod tests {
 
         for (key, value) in parts.into_iter().flat_map(|key| parts.map(|value| (key, value))) {
             let text = format!("{}\n{}\n", to_export_line(key, value), row_to_json(key, value));
-            let input = Input::embedded("rows", text.leak(), None).unwrap();
+            let input = Input::embedded("rows.tsv", text.leak(), None).unwrap();
             let rows: Vec<_> = input.rows().unwrap().map(Result::unwrap).collect();
             assert_eq!(rows, vec![Row { key: key.into(), value: value.into() }; 2]);
         }
+    }
+
+    /// Such a file was once taken for an export, and whole lines became keys.
+    #[test]
+    fn a_csv_file_whose_lines_end_in_a_tab_is_refused() {
+        let text = "id,city\t\nc1,York\t\n";
+        for name in ["rows.csv", "rows"] {
+            let error = Input::embedded(name, text, None).unwrap_err().to_string();
+            assert!(error.contains("pass --export or --key COLUMN"), "{error}");
+        }
+
+        let error = Input::embedded("rows.csv", text, Some(Format::csv("id"))).unwrap_err();
+        assert!(error.to_string().contains("line 1: ends in a space or a tab"), "{error}");
+
+        let input = Input::embedded("rows.csv", text, Some(Format::Export)).unwrap();
+        let first = input.rows().unwrap().next().unwrap().unwrap();
+        assert_eq!(first, Row { key: "id,city".into(), value: Bytes::new() });
     }
 
     #[test]
@@ -352,16 +393,18 @@ mod tests {
     #[test]
     fn missing_files_and_directories_are_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let error = Input::open(&dir.path().join("none.csv"), Some("k"), OnMalformed::Refuse)
-            .unwrap_err()
-            .to_string();
+        let error =
+            Input::open(&dir.path().join("none.csv"), Some(Format::csv("k")), OnMalformed::Refuse)
+                .unwrap_err()
+                .to_string();
         assert!(
             error.contains("none.csv: cannot be read") && error.contains("check the path"),
             "{error}"
         );
 
-        let error =
-            Input::open(dir.path(), Some("k"), OnMalformed::Refuse).unwrap_err().to_string();
+        let error = Input::open(dir.path(), Some(Format::csv("k")), OnMalformed::Refuse)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("is not a regular file"), "{error}");
     }
 
