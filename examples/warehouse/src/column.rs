@@ -11,6 +11,8 @@ use crate::schema::words;
 pub(crate) struct Column {
     pub(crate) name: String,
     kind: Kind,
+    /// Whether SQLite converts text that looks like a number, as it does in a `UUID` column.
+    converts_text: bool,
     allows_null: bool,
 }
 
@@ -23,17 +25,18 @@ enum Kind {
     Boolean,
     Blob,
     Text,
-    /// A type such as `UUID`, which holds text, although SQLite converts what looks like a number.
-    Converting,
+}
+
+/// Whether a table is declared `STRICT`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Typing {
+    Flexible,
+    Strict,
 }
 
 impl Column {
-    pub(crate) fn new(name: String, declared: &str, allows_null: bool) -> Self {
+    pub(crate) fn new(name: String, declared: &str, typing: Typing, allows_null: bool) -> Self {
         let word = words(declared).find(|word| word != "unsigned" && word != "big");
-        let declared = declared.to_ascii_lowercase();
-        let has_text_affinity = !declared.contains("int")
-            && ["char", "clob", "text"].iter().any(|part| declared.contains(part));
-
         let kind = match word.unwrap_or_default().trim_end_matches(char::is_numeric) {
             "integer" | "serial" | "smallserial" | "bigserial" => Kind::Integer,
             word if word.ends_with("int") && !word.ends_with("point") => Kind::Integer,
@@ -41,11 +44,9 @@ impl Column {
             | "money" => Kind::Real,
             "bool" | "boolean" => Kind::Boolean,
             "blob" | "bytea" => Kind::Blob,
-            "" | "any" => Kind::Text,
-            _ if has_text_affinity => Kind::Text,
-            _ => Kind::Converting,
+            _ => Kind::Text,
         };
-        Self { name, kind, allows_null }
+        Self { name, kind, converts_text: converts_text(declared, typing), allows_null }
     }
 
     /// Returns the value of a field, which is `None` for NULL. A blob is an array that holds its
@@ -60,7 +61,7 @@ impl Column {
         let has_digit = text.bytes().any(|byte| byte.is_ascii_digit());
         let number = || text.parse::<f64>().ok().filter(|number| !number.is_nan());
         let expected = match self.kind {
-            Kind::Text => return Ok(field.into()),
+            Kind::Text => return self.text_of(field),
             Kind::Integer if is_integer(text) => return Ok(field.into()),
             Kind::Integer => "holds numbers, which must be whole and fit into 64 bits",
             Kind::Real => match number() {
@@ -75,21 +76,47 @@ impl Column {
                 _ => "holds true or false",
             },
             Kind::Blob => match field.strip_prefix(r"\x") {
-                None => return Ok(field.into()),
+                None => return self.text_of(field),
                 Some(digits) if is_hexadecimal(digits) => return Ok(json!([digits])),
                 Some(_) => r"holds blobs, with pairs of hexadecimal digits after \x",
-            },
-            Kind::Converting => match number().filter(|_| has_digit) {
-                Some(number) if number.abs() >= EXACT || number.to_string() != field => {
-                    let fault =
-                        "which SQLite would change into a number; declare the column as TEXT";
-                    return Err(format!("has {:?}, {fault}", shorten(field)));
-                }
-                _ => return Ok(field.into()),
             },
         };
         Err(format!("{expected}, but has {:?}; --null names a marker for NULL", shorten(field)))
     }
+
+    fn text_of(&self, field: &str) -> Result<Value, String> {
+        if self.converts_text && changes_as_number(field) {
+            let fault = "which SQLite would change into a number; declare the column as TEXT";
+            return Err(format!("has {:?}, {fault}", shorten(field)));
+        }
+        Ok(field.into())
+    }
+}
+
+/// Applies SQLite's rules of affinity. They know no `ANY`, which keeps its values only in a `STRICT`
+/// table.
+fn converts_text(declared: &str, typing: Typing) -> bool {
+    let declared = declared.to_ascii_lowercase();
+    if declared.is_empty() || (declared == "any" && typing == Typing::Strict) {
+        return false;
+    }
+    declared.contains("int")
+        || !["char", "clob", "text", "blob"].iter().any(|part| declared.contains(part))
+}
+
+/// Returns whether a text is a number that a query would print in another way.
+fn changes_as_number(field: &str) -> bool {
+    let text = field.trim_ascii();
+    let has_digit = text.bytes().any(|byte| byte.is_ascii_digit());
+    let Some(number) = text.parse::<f64>().ok().filter(|_| has_digit) else { return false };
+
+    // SQLite stores a whole number as an integer, however it is written.
+    let printed = match text.parse::<i64>() {
+        Ok(integer) => integer.to_string(),
+        Err(_) if number.fract() == 0.0 => return true,
+        Err(_) => json!(number).to_string(),
+    };
+    number.abs() >= EXACT || printed != field
 }
 
 /// A floating-point number holds every integer below this.

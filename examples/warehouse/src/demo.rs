@@ -11,7 +11,7 @@ use outrigger_testkit::{CATALOG, Cluster, ClusterSpec, TIMEOUT, error_at, signal
 use rustix::process::Signal;
 use tokio::sync::watch;
 
-use crate::column::Column;
+use crate::column::{Column, Typing};
 use crate::rows::Rows;
 use crate::table::quote;
 use crate::{Error, Table, Warehouse, server};
@@ -68,7 +68,8 @@ impl Demo {
         single.execute_batch(&create)?;
         let parameters = vec!["?"; header.len()].join(", ");
         let insert = format!("INSERT INTO input VALUES ({parameters})");
-        let columns: Vec<_> = header.into_iter().map(|name| Column::new(name, "", true)).collect();
+        let columns: Vec<_> =
+            header.into_iter().map(|name| Column::new(name, "", Typing::Flexible, true)).collect();
 
         // Equal keys are in the same content, so even the counts of distinct keys add up.
         let group = quote([&self.group_by]);

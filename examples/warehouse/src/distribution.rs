@@ -15,7 +15,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, OptionalExtension, Params};
 
 use crate::Error;
-use crate::column::Column;
+use crate::column::{Column, Typing};
 use crate::schema::Schema;
 use crate::table::quote;
 
@@ -60,11 +60,15 @@ impl EmptyCopy {
     }
 
     pub(crate) fn columns(&self, table: &str) -> Result<Vec<Column>, Error> {
+        let select = "SELECT EXISTS (SELECT 1 FROM pragma_table_list(?) WHERE strict)";
+        let is_strict = self.0.query_row(select, [table], |row| row.get(0))?;
+        let typing = if is_strict { Typing::Strict } else { Typing::Flexible };
+
         // For NULL in an `INTEGER PRIMARY KEY`, each content would make up a number of its own.
         let select = "SELECT name, type, NOT (`notnull` OR pk) FROM pragma_table_info(?)";
         let mut select = self.0.prepare(select)?;
         let columns = select.query_map([table], |row| {
-            Ok(Column::new(row.get(0)?, &row.get::<_, String>(1)?, row.get(2)?))
+            Ok(Column::new(row.get(0)?, &row.get::<_, String>(1)?, typing, row.get(2)?))
         })?;
         Ok(columns.collect::<Result<_, _>>()?)
     }

@@ -332,3 +332,40 @@ async fn a_field_that_sqlite_would_change_or_misread_is_refused() {
     load(&warehouse, "valid", "t", "k,id,is_paid\n1,501,t\n2,a-1,FALSE\n").await.unwrap();
     assert_eq!(count(&warehouse, "t WHERE is_paid AND id = '501'").await, 1);
 }
+
+/// Outside a `STRICT` table, `ANY` has numeric affinity, so `00501` was once stored as 501.
+#[tokio::test]
+async fn a_column_of_any_type_keeps_its_text_or_refuses_it() {
+    let (_cluster, warehouse) = prepare(&[
+        "CREATE TABLE flexible (k INT, v ANY)",
+        "CREATE TABLE bytes (k INT, v BYTEA)",
+        "CREATE TABLE exact (k INT, v ANY) STRICT",
+        "CREATE TABLE untyped (k INT, v)",
+    ])
+    .await;
+    let rows = |texts: &[&str]| file("k,v", texts.len(), |k| format!("{k},{}", texts[k]));
+    let assert_kept = async |table: &str, texts: &[&str]| {
+        load(&warehouse, table, table, &rows(texts)).await.unwrap();
+        let found = warehouse.query(&format!("SELECT k, v FROM {table}")).await.unwrap();
+        let mut printed = Vec::new();
+        found
+            .combine("SELECT * FROM results ORDER BY k")
+            .unwrap()
+            .write_csv(&mut printed, "")
+            .unwrap();
+        assert_eq!(String::from_utf8(printed).unwrap(), rows(texts));
+    };
+
+    let changing = ["00501", "1.50", "7.0", "1e3", "+1", "-0", " 5", "0.0000001"];
+    for table in ["flexible", "bytes"] {
+        for text in changing {
+            let error = load(&warehouse, text, table, &rows(&[text])).await.expect_err(text);
+            assert!(error.to_string().contains("SQLite would change into a number"), "{error}");
+        }
+        assert_kept(table, &["501", "-1.5", "a-1", "0x10", "inf"]).await;
+    }
+
+    // The table's name is not case-sensitive.
+    assert_kept("EXACT", &changing).await;
+    assert_kept("untyped", &changing).await;
+}
