@@ -3,7 +3,9 @@
 //! Every user can start a process with any arguments, and can wait for a process id to come round
 //! again. So an agent relies only on what the kernel guarantees. A PID file, which no other user can
 //! write, names a process by its id, its start time and the boot. Without that file, arguments count
-//! only in a process that the agent's own user has started.
+//! only in a process that the agent's own user has started, and only if they lead to the very
+//! configuration file that the agent has written for it. Another agent may use the same path in
+//! another mount namespace or working directory.
 //!
 //! The lock of a data directory would not do: an instance takes it only some time after its start,
 //! and everybody who can read the directory can take it, too.
@@ -11,6 +13,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -111,7 +114,21 @@ fn start_time(pid: Pid) -> Option<String> {
 pub(super) fn search(config: &Path) -> Option<Pid> {
     let entries = fs::read_dir("/proc").ok()?.flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    ids.filter_map(Pid::from_raw).find(|pid| has_config(*pid, config) && is_of_this_user(*pid))
+    ids.filter_map(Pid::from_raw).find(|pid| {
+        has_config(*pid, config) && is_of_this_user(*pid) && sees_same_file(*pid, config)
+    })
+}
+
+/// Returns whether a path leads to the same file for a process as for this agent.
+fn sees_same_file(pid: Pid, path: &Path) -> bool {
+    let process = Path::new("/proc").join(pid.as_raw_nonzero().to_string());
+    let theirs = match path.strip_prefix("/") {
+        Ok(below_root) => process.join("root").join(below_root),
+        Err(_) => process.join("cwd").join(path),
+    };
+
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    identity(path).is_some_and(|own| identity(&theirs) == Some(own))
 }
 
 /// Returns whether the arguments of a process name this configuration file. A process that is
@@ -182,10 +199,31 @@ mod tests {
         assert_eq!(named_in(&format!("{pid} {ticks} 0{boot}")), None);
     }
 
+    /// An agent once adopted the coordinator of another agent, and so never started its own.
+    #[test]
+    fn a_process_for_which_the_same_path_is_another_file_is_not_found() {
+        // Tests run in the directory of their crate.
+        let config = Path::new("Cargo.toml");
+        let elsewhere = tempfile::tempdir().unwrap();
+        fs::write(elsewhere.path().join(config), "").unwrap();
+
+        for (dir, is_own) in [(elsewhere.path(), false), (Path::new("."), true)] {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", "read line", "--config"]).arg(config).current_dir(dir);
+            let mut child = shell.stdin(Stdio::piped()).spawn().unwrap();
+
+            let pid = Pid::from_child(&child);
+            eventually("the process has its arguments", || has_config(pid, config));
+            assert_eq!(search(config), is_own.then_some(pid));
+            child.wait().unwrap();
+        }
+    }
+
     #[test]
     fn a_process_of_this_user_is_found_until_it_exits() {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("2.toml");
+        fs::write(&config, "").unwrap();
         let mut shell = Command::new("sh");
         shell.args(["-c", "read line", "--config"]).arg(&config).stdin(Stdio::piped());
         let mut child = shell.spawn().unwrap();
