@@ -186,6 +186,13 @@ impl From<io::Error> for Error {
     }
 }
 
+impl Error {
+    /// Returns whether the peer has answered a connection without TLS with a TLS alert.
+    pub(crate) fn is_tls_alert(&self) -> bool {
+        matches!(self, Self::NotAFrame { found } if found.starts_with(&[0x15, 0x03]))
+    }
+}
+
 fn guess_protocol(found: &[u8]) -> &'static str {
     match found {
         [0x16, 0x03, ..] => " (TLS, which this side does not expect here)",

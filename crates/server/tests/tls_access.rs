@@ -21,6 +21,12 @@ fn hosts_with_certificates(keys: &str) -> Hosts {
 }
 
 #[test]
+fn an_init_without_a_certificate_names_the_option_that_it_lacks() {
+    let cluster = hosts_with_certificates(PATIENT);
+    cluster.expect_refusal("init cluster.toml -a", "the directory of your certificate with --tls");
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_restore_in_place_uses_the_certificate_of_the_context() {
     let cluster = hosts_with_certificates(PATIENT);

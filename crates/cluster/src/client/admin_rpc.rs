@@ -39,6 +39,10 @@ pub(crate) async fn ask_coordinator_once(
 pub(super) const INCOMPATIBLE_ADVICE: &str =
     "upgrade the incompatible release, or use the program of that release";
 
+/// What to do about a process that accepts no connection without a certificate.
+pub(super) const TLS_ADVICE: &str =
+    "the cluster uses TLS, so give the directory of your certificate with --tls";
+
 /// A request to one address that has failed.
 struct Failure {
     kind: FailureKind,
@@ -68,6 +72,8 @@ enum FailureKind {
     Agent,
     /// The process cannot read the request, or its answer cannot be read.
     Incompatible,
+    /// The process accepts only TLS.
+    LacksTls,
     /// The process refused the request.
     Refused,
     /// There was no handshake.
@@ -75,6 +81,10 @@ enum FailureKind {
 }
 
 impl FailureKind {
+    fn of_connect(error: &RpcError) -> Self {
+        if error.lacks_tls() { Self::LacksTls } else { Self::Unreachable }
+    }
+
     const fn of_call(error: &RpcError) -> Self {
         match error {
             RpcError::Refused { reason: RefusalReason::Denied, .. } => Self::Denied,
@@ -93,6 +103,7 @@ impl FailureKind {
             Self::Denied => "use the certificate of an administrator",
             Self::Agent => "name the coordinator's port, which is 7000 by default",
             Self::Incompatible => INCOMPATIBLE_ADVICE,
+            Self::LacksTls => TLS_ADVICE,
             Self::Refused | Self::Unreachable => {
                 "if the cluster is down, run `outrigger start`; otherwise check --cluster or \
                  `outrigger context`"
@@ -139,7 +150,7 @@ async fn exchange(
     max_wait: Duration,
 ) -> Result<Answer, Failure> {
     let connection =
-        connection.map_err(|error| Failure { kind: FailureKind::Unreachable, error })?;
+        connection.map_err(|error| Failure { kind: FailureKind::of_connect(&error), error })?;
     let call = async {
         // The history records who has asked for a change. Without TLS, no certificate tells that.
         if cluster.tls().is_none() && request.change().is_some() {

@@ -114,6 +114,9 @@ pub async fn ask_agent<C: Call>(
     let response = agent.cluster.call(&agent.rpc_target(), request, max_wait).await;
     response.map_err(|cause| {
         let error = agent.error(&cause);
+        if cause.lacks_tls() {
+            return error.with_kind(ErrorKind::Config).with_advice(super::admin_rpc::TLS_ADVICE);
+        }
         if !cause.is_incompatible() {
             return error;
         }

@@ -89,6 +89,12 @@ impl RpcError {
         Self::Connect(Arc::new(cause))
     }
 
+    /// Returns whether the server accepts only TLS, and the client has connected without it.
+    #[must_use]
+    pub fn lacks_tls(&self) -> bool {
+        matches!(self, Self::Transport(error) if error.is_tls_alert())
+    }
+
     /// Returns whether the server is there, but it and the client cannot read each other's
     /// messages. Waiting does not help then, because their releases are too far apart.
     #[must_use]

@@ -11,6 +11,7 @@ use outrigger_cluster::internals::{
 };
 use outrigger_input::split_address;
 use outrigger_net::internals::rpc::RpcClient;
+use outrigger_node::ErrorKind;
 use outrigger_wal::ClusterId;
 
 use crate::Error;
@@ -67,7 +68,9 @@ fn warn_of_ephemeral_port(host: &Host, view: &NetworkView, ports: &[(&str, u16)]
 /// Adds the usual reason why an agent that runs is not reached under its name.
 fn with_advice(host: &Host, error: outrigger_node::Error) -> outrigger_node::Error {
     let mut names = host.agent_addresses.iter().filter_map(|address| split_address(address));
-    if names.all(|(name, _)| name.parse::<IpAddr>().is_ok()) {
+    if error.kind() != ErrorKind::Unreachable
+        || names.all(|(name, _)| name.parse::<IpAddr>().is_ok())
+    {
         return error;
     }
 
