@@ -5,6 +5,7 @@
 //! starts clusters of its own executable.
 #![forbid(unsafe_code)]
 
+mod advice;
 mod cli;
 mod colour;
 mod demo;
@@ -82,7 +83,7 @@ fn print_error_message(text: &str) {
     // The label is coloured after the wrapping, so that its escape codes do not count as width.
     let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
     let width = wrap::terminal_width(&std::io::stderr());
-    let text = wrap::wrap(&format!("error: {text}"), 0, width);
+    let text = wrap::wrap(&format!("error: {}", advice::complete(text)), 0, width);
 
     let priority = systemd::LogReader::of_stderr().prefix(tracing::Level::ERROR);
     print_error(format_args!("{priority}{}", text.replacen("error:", &label, 1)));

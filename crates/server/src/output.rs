@@ -20,10 +20,10 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::Error;
 use crate::colour::Colours;
 use crate::repeat_limit::RepeatLimit;
 use crate::systemd::LogReader;
+use crate::{Error, advice};
 
 /// Log lines that may wait for their thread. Further ones are dropped.
 const MAX_WAITING_LOG_LINES: usize = 4096;
@@ -98,8 +98,9 @@ impl Lines {
     }
 }
 
-/// Prints a line on standard output, unbuffered.
+/// Prints a message on standard output, unbuffered.
 pub fn print_line(line: fmt::Arguments<'_>) -> Result<(), Error> {
+    let line = advice::complete(&line.to_string());
     let mut out = io::stdout().lock();
     write(|| writeln!(out, "{line}").and_then(|()| out.flush()))
 }
@@ -113,7 +114,14 @@ pub fn print_json(value: &impl Serialize) -> Result<(), Error> {
 
 /// Prints an answer in the form that `--json` has chosen.
 pub(crate) fn print_answer(json: bool, value: &impl Serialize, text: &str) -> Result<(), Error> {
-    if json { print_json(value) } else { print_line(format_args!("{text}")) }
+    if json { print_messages_as_json(value) } else { print_line(format_args!("{text}")) }
+}
+
+/// Like [`print_json`], for a value whose strings may suggest commands.
+pub(crate) fn print_messages_as_json(value: &impl Serialize) -> Result<(), Error> {
+    let mut value = serde_json::to_value(value).map_err(|cause| Error::Output(cause.into()))?;
+    advice::complete_json(&mut value);
+    print_json(&value)
 }
 
 /// Prints the address on which the process listens, once it does. Tests and the demo wait for this
@@ -153,6 +161,7 @@ pub(crate) fn print_bytes(bytes: &[u8]) -> Result<(), Error> {
 
 /// Prints a line on standard error. If that fails, nobody could read the error either.
 pub fn print_error(line: fmt::Arguments<'_>) {
+    let line = advice::complete(&line.to_string());
     drop(writeln!(io::stderr().lock(), "{line}"));
 }
 

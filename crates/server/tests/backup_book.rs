@@ -224,7 +224,7 @@ fn an_encrypted_archive_needs_its_key() {
     second.assert_all_rows();
 
     // A restore in place, after a wipe that spares what is not the cluster's.
-    second.expect_refusal("wipe cluster.toml -a", "`outrigger stop` it");
+    second.expect_refusal("wipe cluster.toml -a", "`outrigger stop --cluster cluster.toml` it");
     let mut book = situation("Empty a cluster");
     book.run(&mut second, "stop");
     second.shell("sed s/runbook/drill/ cluster.toml > drill.toml").ok();

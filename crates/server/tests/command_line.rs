@@ -108,6 +108,32 @@ fn contexts_follow_the_cluster(cluster: &Hosts) {
     assert!(plan.contains(&cluster.localize("at sdw2:7000")), "{plan}");
 }
 
+/// The advice after a failed `init` of a second cluster once led to production.
+#[test]
+fn a_suggested_command_names_the_cluster_unless_no_other_could_be_meant() {
+    let cluster = Hosts::new(1, 1, "mirroring = 'none'");
+    let suggests = |line: &str, command: &str| {
+        let error = bare(&cluster, line).error(2);
+        assert!(error.contains(&format!("`outrigger {command}`")), "{line}: {error}");
+    };
+    let save = |name: &str, address: &str| {
+        let context = format!("name = '{name}'\ncoordinator = '{address}'\n[agents]");
+        let dir = cluster.path("config/outrigger");
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join(format!("{name}.toml")), cluster.localize(&context)).unwrap();
+        std::fs::write(dir.join("current"), name).unwrap();
+    };
+
+    // No cluster runs, so each command suggests to start it.
+    save("prod", "sdw1:7000");
+    suggests("votes", "start");
+    suggests("votes --cluster cluster.toml", "start --cluster cluster.toml");
+
+    save("drill", "sdw1:6000");
+    suggests("votes", "start --cluster drill");
+    suggests("votes --cluster prod", "start --cluster prod");
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_dry_run_is_refused_if_the_operation_would_be() {

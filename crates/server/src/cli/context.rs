@@ -9,6 +9,9 @@
 //!
 //! `--coordinator`, `--agent` and `--tls` then override single parts. Each context is a file of its
 //! own, so that commands for different clusters never write the same one.
+//!
+//! The commands that a message suggests [name the same cluster](crate::advice), unless nothing else
+//! could be meant: the command line names none, and no context of another cluster is saved.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,7 +25,7 @@ use outrigger_cluster::internals::placement::CATALOG;
 use outrigger_cluster::internals::{ClusterConfig, Host};
 use outrigger_input::{
     Address, AddressList, ConfigFile, FileError, ValueError, parse_path, read_config, read_text,
-    unless_empty, variable,
+    shell_word, unless_empty, variable,
 };
 use outrigger_node::internals::build_runtime;
 use outrigger_wal::internals::disk::{replace, write_private};
@@ -33,7 +36,7 @@ use super::confirm::DryRun;
 use super::hosts::hosts_from_file;
 use super::page::{Label, Page, Row, UNTITLED};
 use crate::output::print_error;
-use crate::{Error, Verdict};
+use crate::{Error, Verdict, advice};
 
 /// The file that holds the name of the current context.
 const CURRENT: &str = "current";
@@ -99,9 +102,11 @@ impl ClusterOptions {
             .map(|list| parse_addresses(&list.to_string_lossy()))
             .transpose()
             .map_err(|cause| Error::option("OUTRIGGER_COORDINATOR", cause))?;
-        let mut context = match self.cluster.or(variable("OUTRIGGER_CLUSTER").map(PathBuf::from)) {
+        let is_typed = self.cluster.is_some() || self.coordinator.is_some();
+        let named = self.cluster.or(variable("OUTRIGGER_CLUSTER").map(PathBuf::from));
+        let mut context = match &named {
             Some(named) => {
-                let context = Context::named(&named)?;
+                let context = Context::named(named)?;
                 // During a drill the variable may still name production.
                 inherited = inherited.filter(|list| context.shares_address_with(list));
                 context
@@ -109,6 +114,13 @@ impl ClusterOptions {
             None if self.coordinator.is_some() || inherited.is_some() => Context::default(),
             None => Context::current_or_default()?,
         };
+
+        let name = named.or_else(|| context.saved_as.as_ref().map(PathBuf::from));
+        let addresses = match name {
+            Some(_) => self.coordinator.as_deref(),
+            None => self.coordinator.as_deref().or(inherited.as_deref()),
+        };
+        let options = naming_options(name.as_deref(), addresses, self.tls.as_deref());
 
         if let Some(addresses) = self.coordinator.or(inherited) {
             context.coordinator = addresses;
@@ -119,8 +131,26 @@ impl ClusterOptions {
             context.agents =
                 self.agent.into_iter().map(|address| (address.clone(), vec![address])).collect();
         }
+
+        if is_typed || saved_names().iter().any(|name| !context.is_saved_as(name)) {
+            advice::name_cluster(options);
+        }
         Ok(Context { tls: self.tls.or(context.tls), ..context })
     }
+}
+
+/// Makes suggested commands name the cluster of this file, whatever the current context is.
+pub(super) fn advise_on_file(file: &Path, tls: Option<&Path>) {
+    advice::name_cluster(naming_options(Some(file), None, tls));
+}
+
+fn naming_options(cluster: Option<&Path>, coordinator: Option<&str>, tls: Option<&Path>) -> String {
+    let options = [
+        cluster.map(|cluster| format!("--cluster {}", shell_word(cluster))),
+        coordinator.map(|addresses| format!("--coordinator {}", shell_word(addresses))),
+        tls.map(|dir| format!("--tls {}", shell_word(dir))),
+    ];
+    options.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 impl Context {
@@ -399,19 +429,25 @@ impl Contexts {
     }
 }
 
-fn list() -> Page {
+/// Returns the names of all contexts, in order.
+fn saved_names() -> Vec<String> {
     let files = fs::read_dir(directory()).into_iter().flatten().flatten();
-    let mut files: Vec<_> = files.map(|file| file.file_name()).collect();
-    files.sort();
+    let name =
+        |file: fs::DirEntry| Some(file.file_name().to_str()?.strip_suffix(".toml")?.to_owned());
+    let mut names: Vec<_> = files.filter_map(name).collect();
+    names.sort();
+    names
+}
 
-    let rows = files.iter().filter_map(|file| {
-        let name = file.to_str()?.strip_suffix(".toml")?;
+fn list() -> Page {
+    let names = saved_names();
+    let rows = names.iter().map(|name| {
         let addresses = match Context::load(name) {
             Ok(context) => context.coordinator,
             Err(error) => error.to_string(),
         };
-        let is_current = current().as_deref() == Some(name);
-        Some(Row::new([name.into(), is_current.into(), addresses.into()]))
+        let is_current = current().as_ref() == Some(name);
+        Row::new([name.into(), is_current.into(), addresses.into()])
     });
     Page::default().rows("contexts", UNTITLED, COLUMNS, rows.collect()).clone()
 }

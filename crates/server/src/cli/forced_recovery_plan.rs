@@ -12,6 +12,7 @@ use outrigger_wal::ShardId;
 
 use super::page::{Cell, Label, Page, Row};
 use super::time::utc;
+use crate::advice;
 
 const AT_RISK: &[Label] = &[
     ("Content", "content"),
@@ -21,11 +22,6 @@ const AT_RISK: &[Label] = &[
     ("Archived up to", "archive_point"),
     ("Missing replicas", "reasons"),
 ];
-
-/// Loads the rows of `archived.json` whose keys the cluster lacks, unless the scan fails.
-const LOAD_MISSING: &str = "outrigger kv scan --json > present.json && awk -F ',\"value' \
-    'FILENAME == \"present.json\" { has[$1]; next } !($1 in has)' present.json archived.json > \
-    missing.json && outrigger kv load missing.json";
 
 pub(super) fn plan_page(plan: &ForcedRecoveryPlan) -> Page {
     let Instance { host, data_dir, .. } = &plan.coordinator;
@@ -138,7 +134,7 @@ fn add_refill_commands(page: &mut Page, plan: &ForcedRecoveryPlan, source: &str)
         );
         let export = export_command(source, earliest);
         page.remark("refill", format!("{export} --nearest --json > archived.json"));
-        page.remark("refill", LOAD_MISSING);
+        page.remark("refill", load_missing());
         return;
     }
 
@@ -146,7 +142,7 @@ fn add_refill_commands(page: &mut Page, plan: &ForcedRecoveryPlan, source: &str)
     for (shard, point) in points {
         let export = export_command(source, point);
         page.remark("refill", format!("{export} --content {shard} > content-{shard}.tsv"));
-        page.remark("refill", format!("outrigger kv load content-{shard}.tsv"));
+        page.remark("refill", advice::command(&format!("outrigger kv load content-{shard}.tsv")));
     }
 }
 
@@ -163,6 +159,17 @@ fn refill_points(plan: &ForcedRecoveryPlan) -> BTreeMap<ShardId, Option<Time>> {
         points.insert(shard, point);
     }
     points
+}
+
+/// Returns the commands that load the rows of `archived.json` whose keys the cluster lacks, unless
+/// the scan fails.
+fn load_missing() -> String {
+    const SELECT: &str = "awk -F ',\"value' 'FILENAME == \"present.json\" { has[$1]; next } \
+        !($1 in has)' present.json archived.json";
+
+    let scan = advice::command("outrigger kv scan --json");
+    let load = advice::command("outrigger kv load missing.json");
+    format!("{scan} > present.json && {SELECT} > missing.json && {load}")
 }
 
 fn export_command(source: &str, point: Option<Time>) -> String {

@@ -18,7 +18,7 @@ use outrigger_node::internals::build_runtime;
 
 use super::admin_client::Caller;
 use super::backup::UrlOption;
-use super::context::Context;
+use super::context::{Context, advise_on_file};
 use super::timeouts::Timeouts;
 use super::{init_plan, network_check};
 use crate::launcher::{ClusterRestore, EarlierRestore, archive, create_cluster, plan_cluster};
@@ -88,6 +88,9 @@ impl Init {
             // A restore often replaces a cluster at the same addresses, whose certificate is saved.
             context.tls = context.saved_tls();
         }
+
+        // Until the cluster runs, the current context is that of another one.
+        advise_on_file(&self.file, context.tls.as_deref());
 
         let caller = Caller::load(context.tls.as_deref())?;
         let request = restore_request(&config, request)?;

@@ -13,10 +13,10 @@ use outrigger_wal::{Lsn, ShardId};
 use serde_json::{Map, Value, json};
 
 use super::time::rough_duration;
-use crate::Error;
 use crate::colour::{self, Colours};
 use crate::output::{Lines, print_json};
 use crate::wrap::{self, longest_word, terminal_width, wrap};
+use crate::{Error, advice};
 
 /// Marks table rows that need attention.
 const BAD_ROW_MARK: &str = "<<<<<<<<";
@@ -120,8 +120,8 @@ impl Cell {
 
     pub(super) fn text(&self) -> String {
         match self {
-            Self::Lines(lines) => lines.join("\n"),
-            Self::Text(text) => text.clone(),
+            Self::Lines(lines) => advice::complete(&lines.join("\n")),
+            Self::Text(text) => advice::complete(text),
             Self::Number(number) => number.to_string(),
             Self::Signed(number) => number.to_string(),
             Self::Flag(flag) => if *flag { "yes" } else { "no" }.to_owned(),
@@ -133,8 +133,8 @@ impl Cell {
 
     fn json(&self) -> Value {
         match self {
-            Self::Text(text) => json!(text),
-            Self::Lines(lines) => json!(lines),
+            Self::Text(text) => json!(advice::complete(text)),
+            Self::Lines(lines) => lines.iter().map(|line| advice::complete(line)).collect(),
             Self::Number(number) | Self::Seconds(number) => json!(number),
             Self::Signed(number) => json!(number),
             Self::Flag(flag) => json!(flag),
@@ -215,7 +215,7 @@ pub(super) struct Page {
 impl Page {
     /// Adds a line that is not part of the JSON.
     pub(super) fn line(&mut self, text: impl Into<String>) -> &mut Self {
-        self.parts.push(Part::Line(text.into()));
+        self.parts.push(Part::Line(advice::complete(&text.into())));
         self
     }
 
@@ -227,7 +227,7 @@ impl Page {
 
     /// Adds a line that also goes into a JSON list under this key.
     pub(super) fn remark(&mut self, key: &'static str, text: impl Into<String>) -> &mut Self {
-        self.parts.push(Part::Remark { key, text: text.into() });
+        self.parts.push(Part::Remark { key, text: advice::complete(&text.into()) });
         self
     }
 

@@ -32,6 +32,8 @@ pub(super) struct Wipe {
 impl Wipe {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
         let client = &self.client;
+        super::context::advise_on_file(&self.file, client.address.tls.as_deref());
+
         let (config, hosts) = hosts_from_file(&self.file)?;
         let hosts: Vec<_> = hosts.into_iter().map(|(_, host)| host).collect();
 

@@ -97,7 +97,7 @@ pub(crate) async fn load_file(
 
     if !options.json {
         for line in &input.first_malformed {
-            output::print_line(format_args!("left out: {line}"))?;
+            output::print_bytes(format!("left out: {line}\n").as_bytes())?;
         }
     }
 

@@ -98,7 +98,7 @@ impl MoveMirrors {
         changes.added.rows = rows.into_iter().collect();
         let mut report = self.follow.run(client, changes.into()).await?;
         let undo =
-            format!("to undo this, run: outrigger move-mirrors -i {}", shell_word(&undo_file));
+            format!("to undo this, run `outrigger move-mirrors -i {}`", shell_word(&undo_file));
         report.page.remark("notes", undo);
         report.print(client, "the mirrors have moved")
     }

@@ -52,7 +52,14 @@ const small = (...children) => element("small", {}, children);
 const split = (...children) => element("div", { class: "split" }, children);
 const pill = (level, text) => element("span", { class: `pill ${level}` }, text);
 const withCommands = (text) =>
-  text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
+  text.split("`").map((part, at) => (at % 2 ? element("code", {}, forThisCluster(part)) : part));
+
+// The reader's current context may be that of another cluster.
+function forThisCluster(command) {
+  const name = document.getElementById("name").textContent;
+  const takesCluster = /^outrigger (?!init\b|wal\b)/.test(command) && !/--cluster/.test(command);
+  return name && takesCluster ? `${command} --cluster ${name}` : command;
+}
 
 function card(id, title, note, ...children) {
   const head = split(element("h2", {}, title), small(note));

@@ -27,7 +27,7 @@ use super::screen::Screen;
 use crate::cli::admin_client::AdminClient;
 use crate::cli::timeouts::parse_seconds;
 use crate::colour::Colours;
-use crate::output::{print_json, print_line};
+use crate::output::{print_line, print_messages_as_json};
 use crate::{Error, Verdict};
 
 /// The screen follows the size of its terminal within this time.
@@ -97,7 +97,7 @@ impl Top {
 
         let overview = self.ask(&mut rates).await?;
         if self.client.json {
-            return print_json(&overview);
+            return print_messages_as_json(&overview);
         }
 
         let mut screen = Screen::default();
