@@ -25,6 +25,7 @@ use crate::daemon::heartbeat_auth::{Direction, HeartbeatKey};
 use crate::daemon::known_addresses::Names;
 use crate::failover::detect::DiskVerdict;
 use crate::failover::heartbeat::DATAGRAM_BYTES;
+use crate::fingerprints::{FingerprintReport, FingerprintRequest};
 use crate::stored::Stored;
 use crate::{admin, small_file};
 
@@ -43,6 +44,8 @@ pub fn requests() -> Vec<Format> {
         Format::derived::<RestoreCall>("restore_request"),
         Format::derived::<<RestoreCall as Call>::Response>("restore_response"),
         Format::derived::<DiskVerdict>("disk_verdict"),
+        Format::derived::<FingerprintRequest>("fingerprint_request"),
+        Format::derived::<FingerprintReport>("fingerprint_response"),
         Format::derived::<WatchRoutes>("routes_request"),
         Format::derived::<RoutesUpdate>("routes_response"),
         part_of_response::<ArchiveReport>("archive_report"),

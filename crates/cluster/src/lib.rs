@@ -26,6 +26,8 @@ mod daemon;
 #[expect(missing_docs, reason = "internal")]
 mod failover;
 #[expect(missing_docs, reason = "internal")]
+mod fingerprints;
+#[expect(missing_docs, reason = "internal")]
 mod forced_recovery;
 #[cfg(feature = "testing")]
 mod formats;
@@ -109,6 +111,7 @@ pub mod internals {
     pub use crate::failover::{
         Decision, Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
     };
+    pub use crate::fingerprints::{FingerprintReport, FingerprintRequest};
     pub use crate::forced_recovery::{
         ArchiveLead, ArchivedContent, ClusterRecovery, ClusterRecoveryError, ContentRisk,
         ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
@@ -127,12 +130,12 @@ pub mod internals {
     pub mod admin {
         pub use crate::admin::{
             Answer, ArchiveChange, ArchiveRequest, CertificateEnd, CertificateReport, ClusterSpec,
-            ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, FailedReload,
-            HeartbeatSecret, HostState, Incident, InstanceCondition, InstanceState, Journal,
-            LossPolicy, OperationId, OperationState, Outcome, PlannedRecovery, ReadId, RecoverMode,
-            Replacement, ReplicaExtent, ReplicaName, ReplicaPlan, ReplicaState, Request,
-            ShardCondition, ShardLocation, ShardProblem, ShardState, Subject, Task, VoteState,
-            VoteStatus,
+            ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, ExpansionState,
+            FailedReload, HeartbeatSecret, HostState, Incident, InstanceCondition, InstanceState,
+            Journal, LossPolicy, OperationId, OperationState, Outcome, PlannedRecovery, ReadId,
+            RecoverMode, Replacement, ReplicaExtent, ReplicaName, ReplicaPlan, ReplicaState,
+            Request, ShardCondition, ShardLocation, ShardProblem, ShardState, StateComparison,
+            Subject, Task, VoteState, VoteStatus,
         };
     }
 

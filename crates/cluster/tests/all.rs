@@ -7,6 +7,7 @@ mod catalog_store;
 mod catalog_tables;
 mod codecs_are_total;
 mod coordinator_admin_requests;
+mod coordinator_compares_states;
 mod coordinator_creates_clusters;
 mod coordinator_fails_over;
 mod coordinator_moves_votes;

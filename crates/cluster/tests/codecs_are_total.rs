@@ -422,6 +422,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 instances,
                 settings,
                 operations: Vec::new(),
+                expansion: None,
                 expansion_progress: expanding
                     .map(|(moved, planned)| MoveProgress { moved, planned }),
             }

@@ -132,4 +132,6 @@ services! {
     43 Rows: Operator | Instance | Client, Instance;
     /// Moves those rows between shards.
     44 MoveRows: Operator | Instance, Instance;
+    /// Asks for the fingerprint of a state, over an instance's connection to its coordinator.
+    45 Fingerprints: Instance, Instance;
 }

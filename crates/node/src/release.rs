@@ -19,6 +19,7 @@ use outrigger_wal::internals::disk::{create_private, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
+use crate::group::replica::build_id::BuildId;
 
 /// The request for the release, which every process answers.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -62,6 +63,15 @@ impl Release {
             version,
             protocols: protocols.map(|(name, version)| (name.to_owned(), version)).into(),
         }
+    }
+
+    /// Returns the hash of this program's executable, which tells the builds of a release apart. The
+    /// first call in a process blocks while it reads that file.
+    ///
+    /// # Errors
+    /// The process lacks a file descriptor or memory for the moment.
+    pub fn own_build() -> Result<u64, Error> {
+        Ok(BuildId::new(None)?.value())
     }
 }
 

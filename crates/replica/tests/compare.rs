@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::PairStore;
 use outrigger_replica::internals::{
-    CompareError, Comparison, ComparisonAction, ComparisonReport, Difference, Fingerprint,
-    FingerprintRound, ReplicaSummary, TransferRequest, TransferResponse,
+    Comparison, ComparisonAction, ComparisonReport, Difference, TransferResponse,
 };
-use outrigger_replica::{PairStore, StateStore};
 use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk};
-use outrigger_wal::{Block, FileId, Lsn, Record, RecordFlag};
+use outrigger_wal::{Block, FileId, Lsn};
 
 use crate::rebuild_support::{Primary, SEGMENT, Wire, apply, replica_of};
 
@@ -31,15 +30,14 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
     (replicas[0].start, replicas[1].start) = starts.into();
 
     for _ in 0..10_000 {
-        let asks = match comparison.next() {
+        let request = match comparison.next() {
             ComparisonAction::Done => return comparison.report().clone(),
-            ComparisonAction::Wait(_) => continue,
-            ComparisonAction::Send(asks) => asks,
+            ComparisonAction::Send(request) => request,
         };
 
         let answers = [0, 1].map(|at| {
-            let body = wires[at].carry(replicas[at], asks[at].clone()?);
-            Some(TransferResponse::decode(&body).unwrap())
+            let body = wires[at].carry(replicas[at], request.clone());
+            TransferResponse::decode(&body).unwrap()
         });
         comparison.handle_responses(answers).unwrap();
     }
@@ -91,10 +89,6 @@ fn replicas_of_one_log_compare_equal() {
     // The first block of the log was created before there was a log to seal it.
     assert!(report.stored_bytes >= stored && report.blocks >= one.blocks.len() as u64);
 
-    let fingerprint = one.store.fingerprint().unwrap().unwrap().run().unwrap();
-    assert_eq!(report.state_at, Some(one.store.applied()));
-    assert_eq!(report.fingerprint, Some(fingerprint));
-
     // One log begins later.
     let report = run(Comparison::new(), [&mut one, &mut other], [Lsn::ZERO, Lsn(2 * SEGMENT)]);
     assert_eq!((report.difference, report.from), (None, Lsn(2 * SEGMENT)));
@@ -120,7 +114,7 @@ fn diverged_logs_report_the_first_differing_block() {
         }
 
         let at = first_difference(&one, &other);
-        for comparison in [Comparison::new(), Comparison::logs_only()] {
+        for comparison in [Comparison::new(), Comparison::of_headers()] {
             let report = run(comparison, [&mut one, &mut other], [Lsn::ZERO; 2]);
             let Some(Difference::Block { at: found, blocks }) = report.difference else {
                 panic!("{report:?}")
@@ -157,76 +151,4 @@ fn an_unreadable_block_is_reported_with_its_replica() {
         };
         assert_eq!((replica, at), (1, block.lsn()));
     }
-}
-
-#[test]
-fn a_differing_row_is_found_when_the_logs_are_equal() {
-    let mut common = filled();
-    let mut one = twin(&mut common, 2);
-    let mut other = twin(&mut common, 2);
-
-    let lsn = other.store.applied();
-    let end = lsn.saturating_add(100);
-    let body = PairStore::record("row-00031", "rotten");
-    other.store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body }]).unwrap();
-    one.store.advance(end);
-
-    let report = compare(&mut one, &mut other);
-    assert!(
-        matches!(report.difference, Some(Difference::State { at, .. }) if at == end),
-        "{report:?}"
-    );
-}
-
-/// Returns a comparison that waits for the fingerprints at LSN 10.
-fn awaiting_fingerprints() -> Comparison {
-    let mut comparison = Comparison::new();
-    let summary = || Some(TransferResponse::Summary(ReplicaSummary::default()));
-    comparison.handle_responses([summary(), summary()]).unwrap();
-    let requested = TransferResponse::FingerprintsRequested(Lsn(10));
-    comparison.handle_responses([Some(requested), None]).unwrap();
-    comparison
-}
-
-fn round(applied: u64, at: u64, own: Fingerprint) -> TransferResponse {
-    let round = FingerprintRound { at: Lsn(at), own, ..FingerprintRound::default() };
-    TransferResponse::Fingerprint { applied: Lsn(applied), round }
-}
-
-fn answer(
-    comparison: &mut Comparison,
-    mirror: TransferResponse,
-) -> Result<ComparisonAction, CompareError> {
-    comparison.handle_responses([Some(round(20, 10, Fingerprint::Taken(1))), Some(mirror)])?;
-    Ok(comparison.next())
-}
-
-#[test]
-fn a_comparison_waits_for_a_slow_mirror_and_repeats_a_round_that_it_has_missed() {
-    let mut comparison = awaiting_fingerprints();
-    for (mirror, is_stalled) in [
-        (round(5, 3, Fingerprint::Taken(2)), false),
-        (round(5, 3, Fingerprint::Taken(2)), true),
-        (round(20, 7, Fingerprint::Running), false),
-        (round(20, 7, Fingerprint::Running), false),
-    ] {
-        assert!(matches!(answer(&mut comparison, mirror), Ok(ComparisonAction::Wait(_))));
-        assert_eq!(comparison.is_stalled(), is_stalled);
-    }
-
-    let again = ComparisonAction::Send([Some(TransferRequest::RequestFingerprints), None]);
-    assert_eq!(answer(&mut comparison, round(20, 7, Fingerprint::Taken(2))), Ok(again));
-}
-
-#[test]
-fn a_state_without_a_fingerprint_is_not_compared_and_an_unreadable_one_is_an_error() {
-    let mut comparison = awaiting_fingerprints();
-    let action = answer(&mut comparison, round(20, 10, Fingerprint::Declined));
-    assert_eq!(action, Ok(ComparisonAction::Done));
-    assert_eq!(comparison.report().state_at, None);
-    assert_eq!(comparison.report().difference, None);
-
-    let failed = round(20, 10, Fingerprint::Failed("checksum".to_owned()));
-    let action = answer(&mut awaiting_fingerprints(), failed);
-    assert_eq!(action, Err(CompareError::Fingerprint("checksum".to_owned())));
 }

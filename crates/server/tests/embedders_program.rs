@@ -5,6 +5,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use outrigger_testkit::eventually;
+use outrigger_wal::ShardId;
 use rustix::process::Signal;
 
 use crate::support::counter::{Client, program};
@@ -330,6 +331,32 @@ fn commands_that_need_the_key_value_store_refuse_and_change_nothing() {
 
     cluster.ask("start --cluster cluster.toml").ok();
     assert_eq!(client.add(0, 1), 6);
+}
+
+/// Such a mirror was once promoted, and served a total that no client had seen.
+#[test]
+#[ignore = "slow"]
+fn the_timer_finds_a_mirror_that_differs_which_serves_only_after_it_is_rebuilt() {
+    let keys = format!("{PATIENT}\ncompare_interval = '200ms'");
+    let (cluster, client) = cluster(2, 2, &keys, "state-machine");
+    let total = client.add(0, 1_000_000);
+    cluster.wait_for_state("-e", "the mirror of content 0 has another state than its primary");
+    assert_eq!(compare(&cluster), "different");
+    cluster.expect_refusal("switchover --content 0 -a", "differs from that of its primary");
+    eventually("clients are not sent to the mirror", || {
+        client.0.blocking().routes().unwrap().mirrors(ShardId(0)).is_empty()
+    });
+
+    // The primary returns with the total that it has acknowledged, and does not compute it again.
+    cluster.ask("restart -a");
+    assert_eq!(client.total(0), total);
+    cluster.wait_for_state("-e", "the mirror of content 0 has another state than its primary");
+
+    cluster.ask("recover -a").ok();
+    cluster.wait_in_sync();
+    assert_eq!(compare(&cluster), "equal");
+    cluster.ask_until_ok("switchover --content 0 -a");
+    assert_eq!(client.total(0), total);
 }
 
 /// The commands would take such a cluster for one of the key-value store.

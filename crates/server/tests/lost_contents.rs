@@ -178,6 +178,11 @@ fn an_expansion_whose_hosts_have_died_is_cancelled_and_can_be_repeated() {
     cluster.kill_host(4);
     cluster.kill_host(5);
 
+    cluster.wait_for_state("-e", "`outrigger operations cancel 1`");
+    let state = cluster.ask("state -e").out;
+    assert!(!state.contains("UNAVAILABLE") && !state.contains("--accept-data-loss"), "{state}");
+    cluster.assert_all_rows();
+
     book.run(&mut cluster, "operations cancel");
     book.run(&mut cluster, "remove-host sdw4");
     book.run(&mut cluster, "remove-host sdw5");

@@ -132,3 +132,16 @@ fn a_shard_that_has_begun_empty_converges_without_its_old_logs() {
     }
     assert!(stats.emptied_shards > 0, "{stats:?}");
 }
+
+#[test]
+fn a_mirror_whose_state_goes_wrong_is_found_never_promoted_and_rebuilt() {
+    for plan in (0..).map(ClusterPlan::swarm).filter(ClusterPlan::compares_states).take(2) {
+        let outcome = run_cluster(plan);
+        assert_eq!(outcome.violation, None, "seed {}", outcome.seed);
+    }
+}
+
+#[test]
+fn comparing_the_states_of_two_builds_is_detected() {
+    assert_detected(Bug::HideBuild, 200);
+}

@@ -16,6 +16,7 @@ impl Request {
             | Self::Check(_)
             | Self::Announce { .. }
             | Self::CheckVotes
+            | Self::CompareStates { .. }
             | Self::ReadSource(_)
             | Self::Operations
             | Self::History { .. }

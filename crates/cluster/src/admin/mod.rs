@@ -29,6 +29,7 @@ pub use crate::agent::certificate::{CertificateEnd, CertificateReport, FailedRel
 pub(crate) use crate::catalog::operation::ReplicaResult;
 pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode};
 pub use crate::catalog::tables::ClusterSpec;
+pub use crate::fingerprints::StateComparison;
 pub(crate) use archive::ObjectRead;
 pub use archive::{ArchiveChange, ArchiveRequest, ReadId};
 pub use consistency_warning::{ConsistencyWarning, ConsistencyWarningKind};
@@ -39,8 +40,8 @@ pub use operation::{OperationState, PlannedRecovery, Replacement, ReplicaPlan, T
 pub(crate) use operation::{Wait, WaitProgress};
 pub use problem::{ReplicaExtent, ReplicaName, ShardProblem};
 pub use state::{
-    ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
-    ShardState,
+    ClusterState, ExpansionState, HostState, InstanceCondition, InstanceState, ReplicaState,
+    ShardCondition, ShardState,
 };
 pub(crate) use votes::VoteCount;
 pub use votes::{VoteState, VoteStatus};
@@ -124,6 +125,13 @@ pub enum Request {
     Check(Task),
     /// Register the client addresses of the instance on this connection, until it closes.
     Announce { addresses: Vec<String> },
+    /// Compare the state of a mirror with that of its primary, and record a mismatch. That may take
+    /// any time, so the request is repeated while the answer is [`Answer::Comparing`].
+    CompareStates {
+        mirror: InstanceId,
+        /// The time in the last answer; `None` in the first request.
+        since: Option<u64>,
+    },
 }
 
 /// The random bits of a key that signs heartbeats. `Debug` does not show them.
@@ -176,6 +184,12 @@ pub enum Answer {
     History(Vec<HistoryEntry>),
     Submitted(OperationId),
     Operations(Vec<OperationState>),
+    /// The states are being compared.
+    Comparing {
+        /// When they were first asked for, in microseconds UTC. No earlier comparison counts.
+        since: u64,
+    },
+    Compared(StateComparison),
 }
 
 impl From<String> for Answer {

@@ -9,13 +9,14 @@ use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::OperationId;
 use super::consistency_warning::ConsistencyWarning;
 use super::operation::OperationState;
 use super::votes::VoteState;
 use crate::agent::ProcessState;
-use crate::catalog::MoveProgress;
 use crate::catalog::segment_status::SegmentStatus;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
+use crate::catalog::{MoveProgress, state_mismatch};
 use crate::failover::heartbeat::StoreFaultSummary;
 use crate::failover::readiness::Readiness;
 use crate::placement::{CATALOG, Role};
@@ -47,6 +48,8 @@ pub struct ClusterState {
     pub operations: Vec<OperationState>,
     /// The progress of an expansion, while rows are moving.
     pub expansion_progress: Option<MoveProgress>,
+    /// The expansion that is running. A coordinator of 0.2 reports none.
+    pub expansion: Option<ExpansionState>,
 }
 
 impl ClusterState {
@@ -54,6 +57,12 @@ impl ClusterState {
     #[must_use]
     pub fn has_embedders_program(&self) -> bool {
         self.hosts.iter().any(|state| state.host.program.is_some())
+    }
+
+    /// Returns the LSN at which the state of a replica was found to differ from its primary's.
+    #[must_use]
+    pub fn state_mismatch(&self, instance: InstanceId) -> Option<Lsn> {
+        state_mismatch::recorded(&self.settings, instance)
     }
 
     /// Returns the data shards for which it is not certain that a write would succeed and reach all
@@ -79,6 +88,16 @@ impl ClusterState {
         }
         unhealthy
     }
+}
+
+/// A running expansion.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ExpansionState {
+    pub operation: OperationId,
+    /// The new shards that serve no rows yet, so that their loss is no outage.
+    pub unused_shards: BTreeSet<ShardId>,
+    /// Whether [`Request::Cancel`](super::Request::Cancel) would undo it.
+    pub is_cancellable: bool,
 }
 
 /// The state of a host.

@@ -24,6 +24,7 @@ mod partition_map;
 pub(crate) mod record;
 pub(crate) mod segment_status;
 pub(crate) mod state;
+pub(crate) mod state_mismatch;
 pub(crate) mod tables;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -36,6 +36,9 @@ outrigger_node::settings! {
         auto_rejoin: AutoRejoin = AutoRejoin::Manual;
         /// The number of hosts in a block, if mirrors are placed in blocks.
         block_hosts: u16 = 4, in 2..=1_000;
+        /// How often the state of each mirror is compared with that of its primary; 0 means only at
+        /// `outrigger compare`. The pause is at least 50 times as long as the last comparison took.
+        compare_interval: Duration = ms(3_600_000), in ms(0)..=DAY.saturating_mul(365);
         /// Whether the standby waits for `outrigger standby activate`, or takes over by itself.
         /// It takes effect when a coordinator or standby starts.
         coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;

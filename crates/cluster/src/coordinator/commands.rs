@@ -94,6 +94,12 @@ impl Coordinator {
                     Err(denial) => self.deny(requester, denial, out),
                 }
             }
+            Request::CompareStates { mirror, since } => {
+                match self.compare_on_request(mirror, since) {
+                    Ok(answer) => self.respond(requester, &answer, out),
+                    Err(denial) => self.deny(requester, denial, out),
+                }
+            }
             Request::Cancel(id) => self.operations.enqueue(requester, Command::Cancel(id)),
             Request::Operations => self.respond(requester, &self.list_operations(), out),
             Request::Readdress { hosts } => {

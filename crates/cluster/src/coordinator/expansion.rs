@@ -8,12 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outrigger_replica::internals::Denial;
+use outrigger_wal::ShardId;
 
 use super::event::Action;
 use super::{CATALOG, Coordinator, PendingRecord};
-use crate::admin::{ClusterSpec, Wait, WaitProgress};
+use crate::admin::{ClusterSpec, ExpansionState, OperationId, Wait, WaitProgress};
 use crate::archive::ArchiveSettings;
 use crate::catalog::addresses::at_present_addresses;
+use crate::catalog::operation::OperationKind;
 use crate::catalog::{CatalogState, Change, MoveProgress, PartitionMap};
 
 impl Coordinator {
@@ -75,6 +77,54 @@ pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
     let empty = state.shards.keys().find(|shard| !map.shards.contains(shard))?;
     let text = format!("content {empty} comes into use once all new contents are in sync");
     Some(Wait { text, ..Wait::default() })
+}
+
+/// Returns the running expansion, for the state of the cluster.
+pub(super) fn describe(state: &CatalogState) -> Option<ExpansionState> {
+    let operation = state.running_operations().find(|it| it.kind == OperationKind::Expansion)?.id;
+
+    let is_cancellable = check_cancellable(state, operation).is_ok();
+
+    // After a forced recovery, the map may not know that rows have moved to a shard.
+    let mut unused_shards = state.unused_shards();
+    unused_shards.retain(|_| !state.has_inherited_expansion);
+
+    // The map names the new shards once rows are copied to them, which is before any has moved.
+    if is_cancellable && let Some(&first) = state.settings.get(&first_shard_key(operation)) {
+        let is_new = |shard: &ShardId| u64::try_from(shard.0).is_ok_and(|shard| shard >= first);
+        unused_shards.extend(state.data_shards().filter(is_new));
+    }
+    Some(ExpansionState { operation, unused_shards, is_cancellable })
+}
+
+/// Returns the change that records which shards an expansion adds, unless that is recorded. It is
+/// kept among the settings, because a standby of 0.2 knows no other place for it.
+pub(super) fn record_first_shard(state: &CatalogState, operation: OperationId) -> Option<Change> {
+    let key = first_shard_key(operation);
+    let last = state.data_shards().max()?;
+    let value = u64::try_from(last.0).ok()?.saturating_add(1);
+    (!state.settings.contains_key(&key)).then_some(Change::Set { key, value })
+}
+
+/// Stored in catalogs, so this is a format.
+fn first_shard_key(operation: OperationId) -> String {
+    format!("first_new_content.{}", operation.0)
+}
+
+pub(super) fn check_cancellable(state: &CatalogState, id: OperationId) -> Result<(), Denial> {
+    let archive = ArchiveSettings::of(state).map_err(|error| error.to_string())?;
+    if archive.follow.is_some() {
+        let text = "the expansion of a second site cannot be cancelled, because its new contents \
+                    follow those of its source";
+        return Err(text.into());
+    }
+
+    state.check_cancellable(id).map_err(|error| {
+        Denial::from(format!(
+            "{error}; if a new content has lost all its replicas, see `outrigger standby activate \
+             --lost HOST,... --dry-run`"
+        ))
+    })
 }
 
 /// Checks whether an expansion may begin.

@@ -102,6 +102,7 @@ impl Coordinator {
                 replica.isolated_for = isolated_for;
             }
             replica.may_be_rebuilding = self.primary_changes.may_be_rebuilding(replica.instance);
+            replica.differs = self.differs(config, replica.instance);
             replica.outage = self.detection.clock.outage(replica.instance, self.now);
         }
 
@@ -354,6 +355,7 @@ fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFaul
         Some(Health::Up) if catalog.is_primary(shard, replica.instance) => {
             FailureReason::NotServing.as_str()
         }
+        _ if replica.differs => "its state differs",
         _ => "not up",
     };
     format!("dbid {dbid}, {sync}, durable to {durable}: {condition}")

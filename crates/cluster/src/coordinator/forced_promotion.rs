@@ -60,7 +60,7 @@ impl Coordinator {
         self.record_accepted_loss(requester, shard, to, stepped_down_at, &register, out)
     }
 
-    /// Refuses while a member that has every commit is up.
+    /// Refuses while a member is up that has every commit, and the state that clients have seen.
     fn check_loss_is_needed(
         &mut self,
         shard: ShardId,
@@ -68,7 +68,9 @@ impl Coordinator {
         register: &Register,
     ) -> Result<(), Denial> {
         for member in config.members() {
-            if self.may_serve(shard, member, register.durable_floor(member)) {
+            if self.may_serve(shard, member, register.durable_floor(member))
+                && !self.differs(config, member)
+            {
                 let text = format!(
                     "{} is in sync and up, so no data has to be lost; promote without accepting a \
                      loss, or wait",
@@ -162,7 +164,10 @@ impl Coordinator {
         let floors =
             config.replicas.iter().map(|replica| register.durable_floor(replica.instance).lsn);
         let reported = floors.max().unwrap_or_default();
-        let loss = describe_loss(log_end, config.epoch, stepped_down_at, reported);
+        let mut loss = describe_loss(log_end, config.epoch, stepped_down_at, reported);
+        if self.differs(config, to) {
+            loss.push_str("; its state differs from the one that clients have seen");
+        }
 
         let seen = config.version;
         let nonce = self.random.u128(..);

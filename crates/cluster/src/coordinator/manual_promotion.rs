@@ -42,7 +42,7 @@ impl Coordinator {
         self.check_primary_is_gone(shard, config.primary)?;
 
         let to = register
-            .candidate(|instance| self.is_reachable(shard, instance))
+            .candidate(|mirror| self.is_reachable(shard, mirror) && !self.differs(&config, mirror))
             .ok_or_else(|| self.no_candidate(shard, &config))?;
         let nonce = self.random.u128(..);
         let new = register.promotion(to, nonce).map_err(|conflict| conflict.to_string())?;
@@ -96,6 +96,8 @@ impl Coordinator {
         for mirror in config.replicas.iter().filter(|replica| replica.instance != config.primary) {
             let condition = if !mirror.is_member {
                 "not in sync and may lack commits"
+            } else if self.differs(config, mirror.instance) {
+                "in sync, but its state differs from the one that clients have seen"
             } else if self.is_reachable(shard, mirror.instance) {
                 "in sync and connected"
             } else {

@@ -11,6 +11,7 @@ use outrigger_replica::Initiator;
 use outrigger_replica::internals::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
 
+use super::comparisons;
 use super::connections::{Peer, Requester};
 use super::event::{Action, Event};
 use super::handshake::{Refusal, refuse};
@@ -66,6 +67,9 @@ impl Coordinator {
             }
             (Role::Instance, Message::Response { op: CHECK_OP, .. }) => {
                 self.primary_answered(link, shard, out);
+            }
+            (Role::Instance, Message::Response { op, body }) if op >= comparisons::FIRST_OP => {
+                self.fingerprint_reported(link, shard, op, &body, out);
             }
             (Role::Instance, Message::Response { body, .. }) => {
                 self.handle_heartbeat(instance, &body, out)

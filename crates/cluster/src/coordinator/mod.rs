@@ -20,8 +20,8 @@
 //! - It reveals only what the catalog has applied, so peers never learn anything uncommitted (S1).
 //!   Each connected instance receives the newest configuration of its shard.
 //! - A request is answered after the catalog has decided the change.
-//! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
-//!   data loss (S10).
+//! - A failover promotes only a member of the in-sync set (S3) whose state is not known to differ,
+//!   unless an administrator accepts data loss (S10).
 //! - Once a peer has shown that the catalog lacks changes, no configuration changes any more. Only
 //!   the logs can tell then who should be primary, in a new generation (S11).
 //!
@@ -36,6 +36,7 @@
 //!   the specifications
 //! - `replica_reports`: the progress that replicas report
 //! - `consistency_warnings`: replicas whose logs may contradict the catalog or their primary
+//! - `comparisons`: when the states of replicas are compared; `state_mismatches`: those that differ
 //! - `votes`: the voters of the agents; `vote_placement` decides which of them vote
 //! - `detection`: the health of instances
 //! - `mirror_removals`: requests to remove healthy mirrors, until their primary has answered
@@ -66,6 +67,7 @@ mod catalog_writes;
 mod change_batches;
 mod cluster_creation;
 mod commands;
+mod comparisons;
 mod connections;
 mod consistency_warnings;
 mod detection;
@@ -94,6 +96,7 @@ mod served_catalog;
 mod shard_status;
 mod short_outages;
 mod standby;
+mod state_mismatches;
 mod status;
 mod step_down_requests;
 mod vote_placement;
@@ -104,6 +107,7 @@ use std::time::Duration;
 
 use agents::Agents;
 use change_batches::ChangeBatches;
+use comparisons::Comparisons;
 use connections::Connections;
 use consistency_warnings::ConsistencyWarnings;
 use detection::Detection;
@@ -117,6 +121,7 @@ use review::ReviewSchedule;
 use served_catalog::{Revision, ServedCatalog};
 use short_outages::ShortOutages;
 use standby::StandbyChanges;
+use state_mismatches::StateMismatches;
 use step_down_requests::StepDownRequests;
 use votes::Votes;
 
@@ -196,6 +201,8 @@ pub struct Coordinator {
     agents: Agents,
     reports: ReplicaReports,
     consistency_warnings: ConsistencyWarnings,
+    comparisons: Comparisons,
+    mismatches: StateMismatches,
     votes: Votes,
     mirror_removals: mirror_removals::MirrorRemovals,
     detection: Detection,
@@ -239,6 +246,8 @@ impl Coordinator {
             agents: Agents::default(),
             reports: ReplicaReports::default(),
             consistency_warnings: ConsistencyWarnings::default(),
+            comparisons: Comparisons::default(),
+            mismatches: StateMismatches::default(),
             votes: Votes::default(),
             mirror_removals: mirror_removals::MirrorRemovals::new(),
             detection: Detection::new(identity.cluster, DetectOptions::default(), now),
@@ -334,7 +343,13 @@ impl Coordinator {
         self.settle_standby(out);
         self.settle_agents(out);
 
+        // ORDER: what a comparison has just found is proposed at once.
+        let next_comparison = self.settle_comparisons(out);
+        let next_proposal = self.settle_mismatches(out);
+
         let deadlines = [
+            next_comparison,
+            next_proposal,
             self.agents.deadline(),
             self.recovery.deadline(self.catalog.settings().auto_rejoin, self.now),
             self.standby.deadline(self.now),
@@ -453,6 +468,8 @@ impl Coordinator {
         self.reports = ReplicaReports::default();
         self.is_outdated = false;
         self.consistency_warnings = self.catalog.read(ConsistencyWarnings::new);
+        self.comparisons = Comparisons::default();
+        self.mismatches = StateMismatches::default();
         self.votes.restart();
         self.mirror_removals.clear();
         self.primary_changes = PrimaryChanges::default();

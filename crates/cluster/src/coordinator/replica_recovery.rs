@@ -327,6 +327,10 @@ impl Coordinator {
         let tried = row.desired_state;
         match self.recovery.next_step(dbid, tried, row.run, cause, is_source_up, self.now) {
             None => {}
+            // A repair of the log would keep the store.
+            Some(NextStep::Retry(DesiredState::Rebuild(_))) if self.row_differs(row) => {
+                changes.push(reissue(dbid, row, DesiredState::Rebuild(Rebuild::Full)));
+            }
             Some(NextStep::Retry(wanted)) => changes.push(reissue(dbid, row, wanted)),
             Some(NextStep::Exclude) => {
                 let text = format!(

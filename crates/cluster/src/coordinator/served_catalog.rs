@@ -90,6 +90,10 @@ impl ServedCatalog {
         self.epoch().unwrap_or_default().number
     }
 
+    pub(super) fn serving_since(&self) -> Option<Micros> {
+        self.serving.map(|(_, since)| since)
+    }
+
     /// Returns how long the coordinator has served.
     pub(super) fn served_for(&self, now: Micros) -> Duration {
         self.serving.map_or(Duration::ZERO, |(_, since)| now.since(since))

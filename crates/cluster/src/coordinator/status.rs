@@ -10,7 +10,7 @@ use outrigger_net::{ReplicaInfo, ShardConfig};
 use outrigger_replica::internals::{SlotNeed, slot_time_left};
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
-use super::{CATALOG, Coordinator};
+use super::{CATALOG, Coordinator, expansion};
 use crate::admin::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardState,
 };
@@ -57,6 +57,7 @@ impl Coordinator {
                     .map(|row| self.operation_state(row))
                     .collect(),
                 expansion_progress: state.move_progress(),
+                expansion: expansion::describe(state),
             }
         })
     }
@@ -82,9 +83,11 @@ impl Coordinator {
         if routes.shards.is_empty() { None } else { Some(routes) }
     }
 
-    /// Returns the client addresses of a shard's primary and of its in-sync mirrors.
+    /// Returns the client addresses of a shard's primary and of its in-sync mirrors, except for
+    /// one whose state differs.
     fn shard_route(&self, shard: ShardId, config: &ShardConfig) -> ShardRoute {
         let mirrors = config.members().filter(|member| *member != config.primary);
+        let mirrors = mirrors.filter(|mirror| !self.differs(config, *mirror));
         let mirrors = mirrors.map(|mirror| self.connections.client_addresses(shard, mirror));
         ShardRoute {
             epoch: config.epoch.number,

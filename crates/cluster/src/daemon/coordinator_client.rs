@@ -27,8 +27,10 @@ use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
 use crate::admin::Request;
+use crate::daemon::fingerprint_responder::FingerprintResponder;
 use crate::daemon::heartbeat_responder::HeartbeatAnswers;
 use crate::failover::detect::DiskVerdict;
+use crate::fingerprints::FingerprintRequest;
 use crate::placement::CATALOG;
 
 /// A connection that delivers nothing for this long is abandoned. An idle coordinator sends a
@@ -52,6 +54,7 @@ pub(crate) struct CoordinatorClient {
     identity: Identity,
     state: Mutex<State>,
     heartbeats: OnceLock<HeartbeatAnswers>,
+    fingerprints: OnceLock<FingerprintResponder>,
 }
 
 #[derive(Default)]
@@ -169,13 +172,23 @@ impl CoordinatorClient {
             durable_coordinator_epoch: coordinator_epoch,
             ..State::default()
         };
-        Arc::new(Self { identity, state: Mutex::new(state), heartbeats: OnceLock::new() })
+        Arc::new(Self {
+            identity,
+            state: Mutex::new(state),
+            heartbeats: OnceLock::new(),
+            fingerprints: OnceLock::new(),
+        })
     }
 
     /// Answers the heartbeat requests that arrive over the connection from now on.
     pub(crate) fn answer_heartbeats(&self, answers: HeartbeatAnswers) {
         // There is only one responder in a process.
         drop(self.heartbeats.set(answers));
+    }
+
+    /// Answers the requests for fingerprints from now on.
+    pub(crate) fn answer_fingerprints(&self, responder: FingerprintResponder) {
+        drop(self.fingerprints.set(responder));
     }
 
     /// Keeps a connection to one of the coordinators until the dialer is dropped. Must be called
@@ -215,7 +228,7 @@ impl CoordinatorClient {
         state.send_client_addresses();
     }
 
-    fn on_event(&self, event: PeerEvent) {
+    fn on_event(self: &Arc<Self>, event: PeerEvent) {
         match event {
             PeerEvent::Connected { outbox, .. } => self.send_hello(outbox),
             PeerEvent::Frame { frame, .. } => self.on_message(&frame.envelope, frame.message),
@@ -263,7 +276,7 @@ impl CoordinatorClient {
         state.connection = Some(connection);
     }
 
-    fn on_message(&self, envelope: &Envelope, message: Message) {
+    fn on_message(self: &Arc<Self>, envelope: &Envelope, message: Message) {
         match message {
             Message::Welcome { .. } => self.on_welcome(envelope, &message),
             Message::Request { service: Service::DiskVerdict, body, .. } => {
@@ -271,6 +284,9 @@ impl CoordinatorClient {
             }
             Message::Request { op, service: Service::Heartbeat, body } => {
                 self.on_heartbeat_request(envelope, op, &body);
+            }
+            Message::Request { op, service: Service::Fingerprints, body } => {
+                self.on_fingerprint_request(envelope, op, &body);
             }
             Message::ConfigUpdate { config: Some(config), .. }
             | Message::CompareAndSwapResult { current: config, .. } => {
@@ -318,6 +334,24 @@ impl CoordinatorClient {
             && let Some(body) = answer(request)
         {
             self.state.lock().send(Epoch::NONE, |_| Message::Response { op, body });
+        }
+    }
+
+    fn on_fingerprint_request(self: &Arc<Self>, envelope: &Envelope, op: u64, request: &Bytes) {
+        if self.is_for_this_connection(envelope)
+            && let Some(responder) = self.fingerprints.get()
+            && let Ok(request) = FingerprintRequest::decode(request)
+        {
+            let client = Arc::clone(self);
+            let envelope = *envelope;
+            responder.respond(request, move |report| {
+                // The next coordinator may use the same id for another request.
+                if client.is_for_this_connection(&envelope)
+                    && let Ok(body) = report.encode()
+                {
+                    client.state.lock().send(Epoch::NONE, |_| Message::Response { op, body });
+                }
+            });
         }
     }
 

@@ -41,6 +41,7 @@ use crate::client::admin_rpc::ask_coordinator_once;
 use crate::client::comparison::compare_replicas;
 use crate::config::InstanceConfig;
 use crate::daemon::coordinator_client::CoordinatorClient;
+use crate::daemon::fingerprint_responder::FingerprintResponder;
 use crate::daemon::heartbeat_auth::HeartbeatKeyring;
 use crate::daemon::heartbeat_responder::HeartbeatResponder;
 use crate::daemon::monitoring::{self, ReplicaReporter};
@@ -249,7 +250,7 @@ async fn describe_divergence(replica: &Replica, tls: Option<&Tls>) -> Option<Str
 
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let comparison =
-        compare_replicas(&client, Comparison::logs_only(), [&remote, &local], DIVERGENCE_TIMEOUT);
+        compare_replicas(&client, Comparison::of_headers(), [&remote, &local], DIVERGENCE_TIMEOUT);
     let report = tokio::time::timeout(DIVERGENCE_TIMEOUT, comparison).await.ok()?.ok()?;
     Some(report.difference?.describe(["the primary", "this replica"]))
 }
@@ -313,6 +314,7 @@ fn open(
     let security = PortSecurity { tls: tls.cloned(), plaintext: config.agent.plaintext };
     requests.set_replica(replica, announcer(Arc::clone(&coordinator), config), security);
     heartbeat.set_replica(replica);
+    coordinator.answer_fingerprints(FingerprintResponder::new(&host));
     crate::service::usage::measure_disk(dir);
     let rebuild_signal = RebuildSignal::subscribe(replica);
 

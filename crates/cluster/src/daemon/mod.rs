@@ -9,6 +9,7 @@ pub(crate) mod coordinator;
 mod coordinator_client;
 mod datagram;
 pub(crate) mod exit_report;
+mod fingerprint_responder;
 pub(crate) mod heartbeat_auth;
 mod heartbeat_prober;
 mod heartbeat_responder;

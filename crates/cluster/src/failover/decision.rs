@@ -59,6 +59,8 @@ pub struct ReplicaFault {
     pub durable: Option<Lsn>,
     /// Whether its log ends below its durable floor.
     pub below_floor: bool,
+    /// Whether its state differs from the primary's.
+    pub differs: bool,
 }
 
 impl Decision {

@@ -23,8 +23,8 @@
 //!
 //! # Guarantees
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
-//!   its durable floor (S6) or that may be rebuilt at any moment. The labels are the safety rules
-//!   in `docs/design/failover.md`.
+//!   its durable floor (S6), whose state is known to differ, or that may be rebuilt at any moment.
+//!   The labels are the safety rules in `docs/design/failover.md`.
 //! - Nothing is promoted while the primary answers, unless its heartbeats show a failure such as a
 //!   hanging disk ([`FailureReason`]), or it has stepped down (S9), does not start to serve, or has
 //!   lost all connections. A primary that has begun to serve is never replaced because its store is
@@ -266,6 +266,7 @@ fn wait_or_double_fault(view: &ShardView<'_>) -> Decision {
             health: observed.map(|observed| observed.health),
             durable: observed.and_then(|observed| observed.durable),
             below_floor: observed.is_some_and(|observed| observed.below_floor),
+            differs: observed.is_some_and(|observed| observed.differs),
         }
     });
     Decision::DoubleFault { replicas: replicas.collect() }
@@ -354,10 +355,10 @@ impl ShardView<'_> {
         })
     }
 
-    /// Returns whether every commit has waited for this replica (S3), and its log still holds what
-    /// it has acknowledged (S6).
+    /// Returns whether every commit has waited for this replica (S3), its log still holds what it
+    /// has acknowledged (S6), and nothing shows that its store has made something else of that.
     fn has_every_commit(&self, replica: &ReplicaView) -> bool {
-        self.config.is_member(replica.instance) && !replica.below_floor
+        self.config.is_member(replica.instance) && !replica.below_floor && !replica.differs
     }
 
     /// Returns the mirrors that can be promoted without data loss, best first: answering before

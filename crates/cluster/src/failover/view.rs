@@ -55,6 +55,8 @@ pub struct ReplicaView {
     pub below_floor: bool,
     /// Whether its agent may still carry out an order to rebuild it, according to the catalog.
     pub may_be_rebuilding: bool,
+    /// Whether a comparison has found its state to differ from the primary's.
+    pub differs: bool,
     /// How long the recorded primary has answered without serving and without progress. Zero
     /// for every other replica.
     pub idle_for: Duration,
@@ -105,7 +107,7 @@ impl ReplicaView {
     /// Returns the views of a shard's replicas, as far as `detector` watches them.
     ///
     /// The caller fills in what heartbeats do not tell: [`Self::attempts`], [`Self::below_floor`],
-    /// [`Self::may_be_rebuilding`], [`Self::outage`], [`Self::idle_for`] and
+    /// [`Self::may_be_rebuilding`], [`Self::differs`], [`Self::outage`], [`Self::idle_for`] and
     /// [`Self::isolated_for`].
     #[must_use]
     pub fn of_shard(detector: &Detector, config: &ShardConfig) -> Vec<Self> {
@@ -132,6 +134,7 @@ impl ReplicaView {
             attempts: 0,
             below_floor: false,
             may_be_rebuilding: false,
+            differs: false,
             idle_for: Duration::ZERO,
             isolated_for: Duration::ZERO,
             store_fault: heartbeat.and_then(|heartbeat| heartbeat.store_fault),

@@ -17,7 +17,7 @@ use super::ClusterRecoveryError;
 use super::error::{UnusableAnswer, UnusableLog};
 use crate::agent::{AgentResponse, ControlState, DataDirState, InstanceInventory, InstanceSpec};
 use crate::catalog::tables::{ClusterRunState, DesiredState, Host, Instance};
-use crate::catalog::{CatalogBackup, CatalogState, decode_image};
+use crate::catalog::{CatalogBackup, CatalogState, decode_image, state_mismatch};
 use crate::placement::{CATALOG, Role};
 
 /// The answers of all agents that have been asked.
@@ -206,7 +206,8 @@ impl Inventory {
     }
 
     /// Returns the replicas whose logs count. Of two with equal logs, the earlier one becomes
-    /// primary, so preferred primaries come first and replicas that are being removed last.
+    /// primary, so preferred primaries come first. Replicas whose state is known to differ come
+    /// last, after those that are being removed.
     fn replicas_to_compare<'a>(&self, layout: &'a CatalogBackup) -> Vec<&'a Instance> {
         let uninitialized = self.uninitialized_shards(layout);
         let mut replicas: Vec<_> = layout.rows.instances.values().collect();
@@ -218,7 +219,12 @@ impl Inventory {
         });
 
         replicas.sort_by_key(|row| {
-            (row.desired_state == DesiredState::Removed, row.preferred_role != Role::Primary)
+            let differs = state_mismatch::recorded(&layout.rows.settings, row.instance).is_some();
+            (
+                differs,
+                row.desired_state == DesiredState::Removed,
+                row.preferred_role != Role::Primary,
+            )
         });
         replicas
     }

@@ -8,17 +8,20 @@ use outrigger_cluster::internals::admin::{Answer, ClusterSpec, ClusterState, Req
 use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
 use outrigger_cluster::internals::{
     Action, AgentRequest, AgentResponse, CATALOG, Change, ClusterRunState, Dbid, DesiredState,
-    ExitCause, Heartbeat, Host, Input, Instance, InstancePhase, InstanceSpec, InstanceStatus,
-    Mirrors, ProcessState, Readiness, ReplicaProgress, WaitReason, placement,
+    ExitCause, FingerprintReport, FingerprintRequest, Heartbeat, Host, Input, Instance,
+    InstancePhase, InstanceSpec, InstanceStatus, Mirrors, ProcessState, Readiness, Rebuild,
+    ReplicaProgress, WaitReason, placement,
 };
+use outrigger_net::internals::rpc::{Encoding, Service};
 use outrigger_net::{ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig};
-use outrigger_replica::internals::{Denial, LinkId, first_config};
+use outrigger_replica::internals::{Denial, Fingerprint, LinkId, first_config};
 use outrigger_replica::{Initiator, StateStore};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, ShardId};
 
 use super::{CLUSTER, COORDINATOR, OPERATOR, World, epoch, hello, next};
 
 pub(crate) const STANDBY: InstanceId = InstanceId(0xC1);
+pub(crate) const RIGHT_STATE: Fingerprint = Fingerprint::Taken(1);
 
 /// A simulated instance.
 #[derive(Clone, Debug)]
@@ -63,6 +66,11 @@ pub(crate) struct FakeInstance {
     /// Takes the place of `fails` for the next start.
     pub(crate) fails_once: Option<(ExitCause, String)>,
     pub(crate) link: Option<LinkId>,
+    /// The fingerprint of its state. A rebuild sets it to [`RIGHT_STATE`].
+    pub(crate) fingerprint: Fingerprint,
+    /// `None` for a release that ignores requests for fingerprints.
+    pub(crate) build: Option<u64>,
+    pub(crate) fingerprint_requests: Vec<FingerprintRequest>,
 }
 
 impl FakeInstance {
@@ -518,6 +526,11 @@ impl Fleet {
                     self.send_message(&sender, Message::Response { op, body });
                 }
             }
+            Action::Send {
+                link,
+                message: Message::Request { op, service: Service::Fingerprints, body },
+                ..
+            } => self.report_fingerprint(link, op, FingerprintRequest::decode(&body).unwrap()),
             Action::SwapCatalogConfig { seen, new } => self.swaps.push((seen, new)),
             Action::CloseLink(link) => {
                 for fake in self.fakes.values_mut().filter(|fake| fake.link == Some(link)) {
@@ -526,6 +539,21 @@ impl Fleet {
             }
             _ => {}
         }
+    }
+
+    fn report_fingerprint(&mut self, link: LinkId, op: u64, request: FingerprintRequest) {
+        let Some(fake) = self.fakes.values_mut().find(|it| it.link == Some(link)) else { return };
+        fake.fingerprint_requests.push(request);
+        let Some(build) = fake.build else { return };
+
+        let at = Lsn(fake.durable);
+        let mark = (request == FingerprintRequest::Begin).then_some(at);
+        let fingerprint = fake.fingerprint.clone();
+        let report =
+            FingerprintReport { build, is_busy: false, mark, applied: at, at, fingerprint };
+
+        let fake = fake.clone();
+        self.send_message(&fake, Message::Response { op, body: report.encode().unwrap() });
     }
 
     /// This replica reports that its shard's primary has stepped down.
@@ -652,6 +680,9 @@ impl Fleet {
             rebuilds_slowly: false,
             restarts_slowly: false,
             link: None,
+            fingerprint: RIGHT_STATE,
+            build: Some(1),
+            fingerprint_requests: Vec::new(),
         });
         if order.run < fake.run {
             return;
@@ -665,6 +696,10 @@ impl Fleet {
         fake.run = order.run;
         let fresh = fake.done < order.run;
         fake.done = order.run;
+
+        if fresh && order.desired_state == DesiredState::Rebuild(Rebuild::Full) {
+            fake.fingerprint = RIGHT_STATE;
+        }
 
         let running = matches!(fake.process, ProcessState::Running { .. });
         let mut closed = None;

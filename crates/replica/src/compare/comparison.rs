@@ -1,34 +1,23 @@
-//! State machine that compares two replicas. It sends requests to both, and each pair of responses
-//! narrows down where they differ. It uses no clock and no socket.
+//! State machine that compares the logs of two replicas. It sends requests to both, and each pair
+//! of responses narrows down where they differ. It uses no clock and no socket.
 //!
 //! The reported difference is the first one: everything before it that both replicas still have is
 //! equal. Equal means:
 //! - the running hashes at the common LSN are the same,
-//! - the stored bytes of every block that both have are the same,
-//! - the fingerprints of the states at one LSN are the same, if the stores have any.
-
-use std::time::Duration;
+//! - the stored bytes of every block that both have are the same.
 
 use outrigger_wal::{Lsn, RunningHash};
 
 use super::CompareError;
 use super::difference::Difference;
-use crate::runtime::{Fingerprint, FingerprintRound};
 use crate::transfer::{BlockDigest, ReadDepth, ReplicaSummary, TransferRequest, TransferResponse};
-
-/// Interval between two requests for fingerprints that are not ready.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How many rounds may be missed by a replica that is busy with another one.
-const MAX_MISSES: u32 = 20;
 
 /// The next step of the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ComparisonAction {
-    /// Send the requests, at most one to each replica, and pass the responses to
+    /// Send this request to both replicas, and pass the responses to
     /// [`Comparison::handle_responses`].
-    Send([Option<TransferRequest>; 2]),
-    /// Wait for this long.
-    Wait(Duration),
+    Send(TransferRequest),
     /// The comparison is complete.
     Done,
 }
@@ -47,11 +36,6 @@ pub struct ComparisonReport {
     pub blocks: u64,
     /// Size of these blocks, in bytes.
     pub stored_bytes: u64,
-    /// LSN at which the states were compared; `None` if they were not, as when a store has no
-    /// fingerprint.
-    pub state_at: Option<Lsn>,
-    /// Fingerprint of both states, if they are equal.
-    pub fingerprint: Option<u64>,
     /// The first difference; `None` if there is none.
     pub difference: Option<Difference>,
 }
@@ -61,10 +45,7 @@ pub struct ComparisonReport {
 pub struct Comparison {
     summaries: [ReplicaSummary; 2],
     phase: Phase,
-    must_wait: bool,
-    is_stalled: bool,
-    misses: u32,
-    logs_only: bool,
+    finds_divergence: bool,
     report: ComparisonReport,
 }
 
@@ -82,13 +63,6 @@ enum Phase {
         at: Lsn,
         depth: ReadDepth,
     },
-    RequestFingerprints,
-    /// Waits for the round at `at`, or a later one.
-    Fingerprints {
-        at: Lsn,
-        /// How far both stores had applied at the previous responses.
-        applied: Lsn,
-    },
     Done,
 }
 
@@ -99,25 +73,22 @@ impl Default for Comparison {
 }
 
 impl Comparison {
-    /// Creates a comparison of the logs and the states. The first replica must be the primary.
+    /// Creates a comparison of every committed byte that both replicas have.
     #[must_use]
     pub fn new() -> Self {
         Self {
             summaries: [ReplicaSummary::default(); 2],
             phase: Phase::Summaries,
-            must_wait: false,
-            is_stalled: false,
-            misses: 0,
-            logs_only: false,
+            finds_divergence: false,
             report: ComparisonReport::default(),
         }
     }
 
-    /// Creates a comparison of the logs alone, up to what is durable on both. It finds the point of
-    /// divergence.
+    /// Creates a comparison of the blocks' headers, up to what is durable on both. It finds the
+    /// point of divergence.
     #[must_use]
-    pub fn logs_only() -> Self {
-        Self { logs_only: true, ..Self::new() }
+    pub fn of_headers() -> Self {
+        Self { finds_divergence: true, ..Self::new() }
     }
 
     /// Returns the result, which is complete after [`ComparisonAction::Done`].
@@ -126,41 +97,19 @@ impl Comparison {
         &self.report
     }
 
-    /// Returns whether the latest responses showed no progress: a store has yet to reach the LSN
-    /// of the fingerprints, and has not moved. The caller decides how long that may last. Hashing
-    /// counts as progress, because a large state may take any time.
-    #[must_use]
-    pub const fn is_stalled(&self) -> bool {
-        self.is_stalled
-    }
-
     /// Returns the next step of the caller.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "this is no iterator: the caller acts \
-                  between two calls"
-    )]
-    pub fn next(&mut self) -> ComparisonAction {
-        if std::mem::take(&mut self.must_wait) {
-            return ComparisonAction::Wait(POLL_INTERVAL);
-        }
-
-        let both = |request: TransferRequest| [Some(request.clone()), Some(request)];
-        ComparisonAction::Send(match &self.phase {
-            Phase::Summaries => both(TransferRequest::Summary),
+    #[must_use]
+    pub fn next(&self) -> ComparisonAction {
+        ComparisonAction::Send(match self.phase {
+            Phase::Summaries => TransferRequest::Summary,
             Phase::Search { same, differing } => {
-                let from = Lsn(self.probe(*same, *differing).saturating_mul(self.segment_bytes()));
-                both(TransferRequest::BlockDigests {
-                    from,
-                    to: from.saturating_add(1),
-                    depth: ReadDepth::Headers,
-                })
+                let from = Lsn(self.probe(same, differing).saturating_mul(self.segment_bytes()));
+                let to = from.saturating_add(1);
+                TransferRequest::BlockDigests { from, to, depth: ReadDepth::Headers }
             }
             Phase::Scan { at, depth } => {
-                both(TransferRequest::BlockDigests { from: *at, to: self.report.to, depth: *depth })
+                TransferRequest::BlockDigests { from: at, to: self.report.to, depth }
             }
-            Phase::RequestFingerprints => [Some(TransferRequest::RequestFingerprints), None],
-            Phase::Fingerprints { .. } => both(TransferRequest::Fingerprint),
             Phase::Done => return ComparisonAction::Done,
         })
     }
@@ -169,11 +118,8 @@ impl Comparison {
     ///
     /// # Errors
     /// Returns a [`CompareError`] if the comparison cannot continue.
-    pub fn handle_responses(
-        &mut self,
-        answers: [Option<TransferResponse>; 2],
-    ) -> Result<(), CompareError> {
-        for answer in answers.iter().flatten() {
+    pub fn handle_responses(&mut self, answers: [TransferResponse; 2]) -> Result<(), CompareError> {
+        for answer in &answers {
             match answer {
                 TransferResponse::Refused { reason, .. }
                 | TransferResponse::SessionGone(reason) => {
@@ -191,15 +137,15 @@ impl Comparison {
         match (&mut self.phase, answers) {
             (
                 Phase::Summaries,
-                [Some(TransferResponse::Summary(first)), Some(TransferResponse::Summary(second))],
+                [TransferResponse::Summary(first), TransferResponse::Summary(second)],
             ) => {
                 self.compare_summaries([first, second]);
             }
             (
                 Phase::Search { same, differing },
                 [
-                    Some(TransferResponse::BlockDigests { digests: first_blocks, .. }),
-                    Some(TransferResponse::BlockDigests { digests: second_blocks, .. }),
+                    TransferResponse::BlockDigests { digests: first_blocks, .. },
+                    TransferResponse::BlockDigests { digests: second_blocks, .. },
                 ],
             ) => {
                 let same = *same;
@@ -211,25 +157,9 @@ impl Comparison {
                     self.narrow_search(probe, same, Some(probe));
                 }
             }
-            (
-                Phase::Scan { .. },
-                [Some(first @ TransferResponse::BlockDigests { .. }), Some(second)],
-            ) => {
+            (Phase::Scan { .. }, [first @ TransferResponse::BlockDigests { .. }, second]) => {
                 self.compare_digests(first, second)?;
             }
-            (
-                Phase::RequestFingerprints,
-                [Some(TransferResponse::FingerprintsRequested(at)), None],
-            ) => {
-                self.phase = Phase::Fingerprints { at, applied: Lsn::ZERO };
-            }
-            (
-                Phase::Fingerprints { .. },
-                [
-                    Some(TransferResponse::Fingerprint { applied: first_applied, round: first }),
-                    Some(TransferResponse::Fingerprint { applied: second_applied, round: second }),
-                ],
-            ) => self.compare_rounds(first_applied.min(second_applied), [first, second])?,
             _ => return Err(unexpected),
         }
 
@@ -253,17 +183,16 @@ impl Comparison {
             return self.finish_with(Difference::DifferentLogs { logs: [first.log, second.log] });
         }
 
-        let end =
-            |summary: ReplicaSummary| if self.logs_only { summary.durable } else { summary.commit };
+        let end = |summary: ReplicaSummary| {
+            if self.finds_divergence { summary.durable } else { summary.commit }
+        };
         self.report.from = first.start.max(second.start);
         self.report.to = end(first).min(end(second));
         self.phase = if self.report.from < self.report.to {
             Phase::Search { same: None, differing: None }
-        } else if self.logs_only {
-            Phase::Done
         } else {
-            // One log begins where the other one ends, so only the states can be compared.
-            Phase::RequestFingerprints
+            // One log begins where the other one ends.
+            Phase::Done
         };
     }
 
@@ -386,60 +315,12 @@ impl Comparison {
     }
 
     /// Continues after the whole log was compared at this depth.
-    fn finish_scan(&mut self, depth: ReadDepth) {
+    const fn finish_scan(&mut self, depth: ReadDepth) {
         self.phase = match depth {
-            _ if self.logs_only => Phase::Done,
-            ReadDepth::Headers => {
+            ReadDepth::Headers if !self.finds_divergence => {
                 Phase::Scan { at: self.report.from, depth: ReadDepth::FullBlocks }
             }
-            ReadDepth::FullBlocks => Phase::RequestFingerprints,
+            ReadDepth::Headers | ReadDepth::FullBlocks => Phase::Done,
         };
-    }
-
-    /// Handles the latest rounds of two replicas that have both applied up to `applied`.
-    fn compare_rounds(
-        &mut self,
-        applied: Lsn,
-        [first, second]: [FingerprintRound; 2],
-    ) -> Result<(), CompareError> {
-        let Phase::Fingerprints { at, applied: applied_before } = self.phase else { return Ok(()) };
-
-        // A later round, which somebody else has begun, serves as well as ours.
-        let at = at.max(first.at).max(second.at);
-        let is_running = first.own == Fingerprint::Running || second.own == Fingerprint::Running;
-        self.is_stalled = !is_running && applied < at && applied == applied_before;
-        if is_running || applied < at {
-            self.phase = Phase::Fingerprints { at, applied };
-            self.must_wait = true;
-            return Ok(());
-        }
-
-        if first.at != at || second.at != at {
-            self.misses = self.misses.saturating_add(1);
-            if self.misses > MAX_MISSES {
-                return Err(CompareError::NoCommonState);
-            }
-            self.phase = Phase::RequestFingerprints;
-            return Ok(());
-        }
-
-        match [first.own, second.own] {
-            [Fingerprint::Failed(cause), _] | [_, Fingerprint::Failed(cause)] => {
-                return Err(CompareError::Fingerprint(cause));
-            }
-            [Fingerprint::Taken(first), Fingerprint::Taken(second)] => {
-                self.report.state_at = Some(at);
-                if first == second {
-                    self.report.fingerprint = Some(first);
-                } else {
-                    self.report.difference =
-                        Some(Difference::State { at, fingerprints: [first, second] });
-                }
-            }
-            _ => {}
-        }
-
-        self.phase = Phase::Done;
-        Ok(())
     }
 }

@@ -35,13 +35,6 @@ pub enum Difference {
         /// Why the block cannot be read.
         cause: String,
     },
-    /// The logs are equal, but the states at one LSN differ.
-    State {
-        /// LSN of the states.
-        at: Lsn,
-        /// The fingerprints of the states.
-        fingerprints: [u64; 2],
-    },
 }
 
 impl Difference {
@@ -66,10 +59,6 @@ impl Difference {
             Self::Corrupt { replica, at, cause } => format!(
                 "the block at LSN {at} is corrupt on {}: {cause}",
                 if *replica == 0 { first } else { second }
-            ),
-            Self::State { at, fingerprints: [first_fingerprint, second_fingerprint] } => format!(
-                "the logs are equal, but the states at LSN {at} differ: the fingerprint is \
-                 {first_fingerprint:016x} on {first}, {second_fingerprint:016x} on {second}"
             ),
         }
     }

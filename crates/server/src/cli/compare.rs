@@ -1,20 +1,26 @@
 //! `outrigger compare`: checks that the replicas of a shard are equal, while the cluster runs.
 //!
-//! No data is changed. The exit code is 1 if a difference was found or a replica could not be
-//! compared. [`outrigger_replica::compare`] describes how replicas are compared.
+//! The command compares the logs itself, as [`outrigger_replica::compare`] describes. It leaves the
+//! states to the coordinator, which records a mismatch. The exit code is 1 if a difference was found
+//! or a replica could not be compared.
+
+use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::admin::{Answer, ClusterState, Request, StateComparison};
 use outrigger_cluster::internals::compare_replicas;
 use outrigger_net::Role;
 use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_replica::internals::{Comparison, ComparisonReport};
-use outrigger_wal::ShardId;
+use outrigger_wal::{InstanceId, ShardId};
 
-use super::admin_client::AdminClient;
+use super::admin_client::{AdminClient, answer_error};
 use super::page::{Cell, Label, Page, Row, UNTITLED};
 use super::state::replicas::{Pair, ReplicaEntry, data_pairs};
 use crate::{Error, Verdict};
+
+/// Time between two requests for the outcome of a comparison of states.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const COMPARED: &[Label] = &[
     ("Content", "content"),
@@ -43,7 +49,13 @@ struct Compared {
     shard: ShardId,
     primary: String,
     mirror: String,
-    report: Result<ComparisonReport, outrigger_node::Error>,
+    report: Result<Report, Error>,
+}
+
+struct Report {
+    logs: ComparisonReport,
+    /// `None` if the logs differ.
+    states: Option<StateComparison>,
 }
 
 impl Compare {
@@ -90,38 +102,73 @@ impl Compare {
         primary: &ReplicaEntry<'_>,
         mirror: &ReplicaEntry<'_>,
     ) -> Compared {
-        let targets = [&target(state, primary), &target(state, mirror)];
-        let time_limit = self.client.timeouts.response();
-        let report =
-            compare_replicas(&self.client.cluster, Comparison::new(), targets, time_limit).await;
+        let report = self.report([&target(state, primary), &target(state, mirror)]).await;
         Compared { shard: primary.shard, primary: primary.name(), mirror: mirror.name(), report }
+    }
+
+    async fn report(&self, targets: [&RpcTarget; 2]) -> Result<Report, Error> {
+        let time_limit = self.client.timeouts.response();
+        let logs =
+            compare_replicas(&self.client.cluster, Comparison::new(), targets, time_limit).await?;
+        let states = match logs.difference {
+            Some(_) => None,
+            None => Some(self.compare_states(targets[1].instance).await?),
+        };
+        Ok(Report { logs, states })
+    }
+
+    /// Waits without a limit, because the coordinator ends a comparison that makes no progress.
+    async fn compare_states(&self, mirror: InstanceId) -> Result<StateComparison, Error> {
+        let mut request = Request::CompareStates { mirror, since: None };
+        loop {
+            match self.client.ask(&request).await? {
+                Answer::Compared(outcome) => return Ok(outcome),
+                Answer::Comparing { since } => {
+                    request = Request::CompareStates { mirror, since: Some(since) };
+                }
+                answer => return Err(answer_error(answer)),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 }
 
 impl Compared {
     /// Returns how the replicas differ, or why they could not be compared.
     fn problem(&self) -> Option<String> {
-        match &self.report {
-            Ok(report) => {
-                let difference =
-                    report.difference.as_ref()?.describe([&self.primary, &self.mirror]);
-                Some(format!("content {}: {difference}", self.shard))
+        let Self { shard, primary, mirror, report } = self;
+        let problem = match report {
+            Err(error) => error.to_string(),
+            Ok(Report { logs, states: None }) => {
+                logs.difference.as_ref()?.describe([primary, mirror])
             }
-            Err(error) => Some(format!("content {}: {error}", self.shard)),
-        }
+            Ok(Report { states: Some(states), .. }) => match states {
+                StateComparison::Equal { .. } | StateComparison::NoFingerprint => return None,
+                StateComparison::Different { at, fingerprints: [first, second] } => format!(
+                    "the logs are equal, but the states at LSN {at} differ: the fingerprint is \
+                     {first:016x} on {primary}, {second:016x} on {mirror}; the mirror is not \
+                     promoted until `outrigger recover` has rebuilt it"
+                ),
+                StateComparison::NotCompared(reason) => {
+                    format!("the logs are equal, but the states were not compared: {reason}")
+                }
+            },
+        };
+        Some(format!("content {shard}: {problem}"))
     }
 
     fn row(&self) -> Row {
-        let result = match &self.report {
-            Ok(ComparisonReport { difference: Some(_), .. }) => "different",
-            Ok(ComparisonReport { state_at: Some(_), .. }) => "equal",
-            // Not every store has a fingerprint by which states can be compared.
-            Ok(_) => "logs equal",
-            Err(_) => "not compared",
+        let (result, state_at, fingerprint) = match self.report.as_ref().map(|it| &it.states) {
+            Ok(None) => ("different", None, None),
+            Ok(Some(StateComparison::Different { at, .. })) => ("different", Some(*at), None),
+            Ok(Some(StateComparison::Equal { at, fingerprint })) => {
+                ("equal", Some(*at), Some(*fingerprint))
+            }
+            Ok(Some(StateComparison::NoFingerprint)) => ("logs equal", None, None),
+            Ok(Some(StateComparison::NotCompared(_))) | Err(_) => ("not compared", None, None),
         };
 
-        let report = self.report.as_ref().ok();
-        let fingerprint = report.and_then(|report| report.fingerprint);
+        let report = self.report.as_ref().ok().map(|report| &report.logs);
         Row::new([
             self.shard.into(),
             self.primary.as_str().into(),
@@ -130,7 +177,7 @@ impl Compared {
             Cell::or_dash(report.map(|report| report.to)),
             Cell::or_dash(report.map(|report| report.hash.to_string())),
             Cell::or_dash(report.map(|report| report.stored_bytes)),
-            Cell::or_dash(report.and_then(|report| report.state_at)),
+            Cell::or_dash(state_at),
             Cell::or_dash(fingerprint.map(|hash| format!("{hash:016x}"))),
             result.into(),
         ])

@@ -89,6 +89,9 @@ impl Promote {
             } else {
                 plan.line(format!("{name}, {role}: its log was last known to end at {end}"));
             }
+            if replica.differs_at.is_some() {
+                plan.line(format!("{name}: its state differs from the one that clients have seen"));
+            }
         }
 
         plan.line("every commit after the end of the new primary's log will be lost");

@@ -26,6 +26,9 @@ use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+/// The state machine adds the id of its process in place of this number.
+const NOT_DETERMINISTIC: u64 = 1_000_000;
+
 type Answer = Result<u64, Box<dyn Error>>;
 
 static STORE_DIR: OnceLock<PathBuf> = OnceLock::new();
@@ -95,7 +98,7 @@ impl StateMachine for Counter {
     type Reply = u64;
 
     fn apply(&mut self, add: u64) -> u64 {
-        self.0 += add;
+        self.0 += if add == NOT_DETERMINISTIC { std::process::id().into() } else { add };
         self.0
     }
 }

@@ -63,6 +63,12 @@ impl ClusterSim {
             }
 
             let node = self.node_of(row.instance)?;
+            if self.control.instances[node].has_wrong_state
+                || state.state_mismatch(row.instance).is_some()
+            {
+                return Some(format!("dbid {dbid} differs from its primary"));
+            }
+
             let Some(agent) = &self.control.hosts[self.nodes[node].host].agent else {
                 return Some(format!("no agent runs on {}", row.host));
             };

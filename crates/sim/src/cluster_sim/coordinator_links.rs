@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::internals::{DiskVerdict, HeartbeatRequest};
+use outrigger_cluster::internals::{DiskVerdict, FingerprintRequest, HeartbeatRequest};
 use outrigger_net::internals::rpc::{Encoding, Service};
 use outrigger_net::internals::{LocalIdentity, check_welcome};
 use outrigger_net::{
@@ -252,6 +252,11 @@ impl ClusterSim {
                 {
                     self.stats.disk_verdicts += 1;
                     self.deliver(node, Input::MirrorDiskFailed(mirror));
+                } else if service == Service::Fingerprints
+                    && let Ok(request) = FingerprintRequest::decode(&body)
+                    && let Ok(body) = self.answer_fingerprint_request(node, request).encode()
+                {
+                    self.send_to_coordinator(node, Epoch::NONE, Message::Response { op, body });
                 } else if let Ok(request) = HeartbeatRequest::decode(&body) {
                     self.stats.stream_heartbeats += 1;
                     let body = Bytes::copy_from_slice(&self.heartbeat(node, &request).encode());

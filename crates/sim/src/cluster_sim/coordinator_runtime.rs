@@ -433,6 +433,11 @@ impl ClusterSim {
             if config_order(&shard.config) < config_order(&config) {
                 let before = shard.config.clone();
                 self.check_accepted_loss(generation, &before, &config);
+                if let Some(primary) = self.node_of(config.primary)
+                    && self.control.instances[primary].has_wrong_state
+                {
+                    self.record_violation(format!("n{primary} is promoted with a wrong state"));
+                }
                 self.record_config_in(number, generation, coordinator_epoch, config);
             }
         }

@@ -39,6 +39,8 @@ impl ClusterSim {
             snapshots: Snapshots::default(),
             dead_host: None,
             verdict_checks: BTreeMap::new(),
+            marks: BTreeMap::new(),
+            differing_node: None,
             last_id: 0,
         };
 

@@ -49,6 +49,8 @@ pub(super) struct Instance {
     /// The incarnation of a second process that answers under its identity.
     pub(super) duplicate_incarnation: Option<u64>,
     pub(super) had_duplicate: bool,
+    /// Its store has made something else of the log than its primary's.
+    pub(super) has_wrong_state: bool,
 }
 
 impl Instance {
@@ -261,6 +263,7 @@ impl ClusterSim {
         let rebuilt = &mut self.control.instances[node];
         rebuilt.is_rebuilding = false;
         rebuilt.is_partly_rebuilt = false;
+        rebuilt.has_wrong_state = false;
         self.exit(node, Exit::Completed);
     }
 

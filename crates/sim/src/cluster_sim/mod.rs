@@ -5,6 +5,7 @@
 //! a primary and a mirror each.
 
 mod agents;
+mod comparisons;
 mod convergence;
 mod coordinator_links;
 mod coordinator_runtime;
@@ -79,6 +80,9 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     if world.control.plan.has_held_store() {
         world.survive_held_store();
     }
+    if world.control.plan.compares_states() {
+        world.survive_state_mismatch();
+    }
     if world.control.plan.has_restored_standby {
         world.survive_restored_standby();
     }
@@ -104,6 +108,10 @@ struct Cluster {
     dead_host: Option<usize>,
     /// By shard: the attempt to confirm that it is healthy.
     verdict_checks: BTreeMap<usize, VerdictCheck>,
+    /// By shard: the latest mark at which its replicas take a fingerprint.
+    marks: BTreeMap<usize, Lsn>,
+    /// The node whose state has gone wrong, even if it has been rebuilt since.
+    differing_node: Option<usize>,
     last_id: u64,
 }
 

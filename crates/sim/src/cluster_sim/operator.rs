@@ -22,6 +22,7 @@ use outrigger_replica::internals::{DenialReason, LinkId, voters};
 use outrigger_wal::{Epoch, InstanceId, LogId, Micros, ShardId};
 
 use super::agents::{agent_address, host_name};
+use super::comparisons::INTERVAL_MILLIS;
 use super::instances::dbid;
 use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS, LAST_SHARD, SPARE_NODE};
 use crate::world::{CLUSTER, ProcessId, SEGMENT_BYTES, instance};
@@ -310,12 +311,14 @@ impl ClusterSim {
         let outage = outage.map(|millis| ("short_outage".to_owned(), millis));
         let is_strict = self.plan.min_in_sync == MinInSync::Two;
         let min_in_sync = is_strict.then(|| ("min_in_sync".to_owned(), 2));
+        let compares = self.control.plan.compares_states();
+        let interval = compares.then(|| ("compare_interval".to_owned(), INTERVAL_MILLIS));
         ClusterSpec {
             name: "simulated".to_owned(),
             hosts: hosts.collect(),
             rows: rows.collect(),
             segment_bytes: Some(SEGMENT_BYTES),
-            settings: rejoin.into_iter().chain(outage).chain(min_in_sync).collect(),
+            settings: rejoin.into_iter().chain(outage).chain(min_in_sync).chain(interval).collect(),
         }
     }
 

@@ -29,6 +29,8 @@ pub enum Bug {
     ServeAlone,
     /// An instance reports that it serves whenever it has the role of a primary.
     TrustRole,
+    /// An instance does not report which build has computed its fingerprint.
+    HideBuild,
 }
 
 impl Bug {
@@ -42,6 +44,7 @@ impl Bug {
             Self::AbandonEpoch => plan.takeover_millis.is_some(),
             Self::ServeAlone => plan.hosts == 2 && plan.faults.lose_hosts > 0,
             Self::TrustRole => plan.has_held_store(),
+            Self::HideBuild => plan.compares_states(),
             Self::ObeyLower | Self::RunAgain => true,
         }
     }
@@ -221,6 +224,12 @@ impl ClusterPlan {
     /// Returns whether the run ends with the scenario of a store that is held for good.
     pub(super) const fn has_held_store(&self) -> bool {
         self.world.core.store_runs_ahead && !self.is_unattended && self.world.seed.is_multiple_of(3)
+    }
+
+    /// Returns whether states are compared all the time, and one goes wrong at the end of the run.
+    #[must_use]
+    pub const fn compares_states(&self) -> bool {
+        !self.is_unattended && self.world.seed % 16 == 6
     }
 
     /// Removes the faults that would kill a process, and everything that would restart a failed

@@ -30,6 +30,12 @@ impl ClusterSim {
     pub(super) fn check_verdicts(&mut self) {
         self.after(INTERVAL, Self::check_verdicts);
 
+        if self.control.plan.compares_states()
+            && let Some(state) = self.reported_state()
+        {
+            self.check_mismatches(&state);
+        }
+
         let is_checked = self.healed && !self.are_clients_stopped;
         let healthy = if is_checked { self.healthy_shards() } else { BTreeSet::new() };
         self.control.verdict_checks.retain(|shard, _| healthy.contains(shard));
@@ -50,12 +56,7 @@ impl ClusterSim {
     }
 
     fn healthy_shards(&self) -> BTreeSet<usize> {
-        let coordinator = self.serving_coordinator().map(|node| &self.control.instances[node]);
-        let Some(runtime) = coordinator.and_then(|instance| instance.runtime.as_ref()) else {
-            return BTreeSet::new();
-        };
-
-        let state = runtime.coordinator.cluster_state();
+        let Some(state) = self.reported_state() else { return BTreeSet::new() };
         let unhealthy = state.unhealthy_shards();
         let is_healthy = |shard: &usize| {
             let id = self.shards[*shard].id;

@@ -64,7 +64,9 @@ impl Coordinator {
 
         // A switchover that has begun is awaited even after the time limit, because it may
         // complete.
-        let may_succeed = is_running_member(row, &config) && !self.is_held_by_old_store(row);
+        let may_succeed = is_running_member(row, &config)
+            && !self.is_held_by_old_store(row)
+            && !self.differs(&config, to);
         if is_switching || (may_succeed && !is_late) {
             context.wait(format!("content {shard}: {reason}"));
             return Ok(());
@@ -80,6 +82,10 @@ impl Coordinator {
 
     /// Returns why the primary cannot be asked now to switch over to this mirror.
     fn switchover_obstacle(&self, mirror: &Instance, config: &ShardConfig) -> Option<String> {
+        if let Err(denial) = self.check_same_state(mirror) {
+            return Some(denial.text);
+        }
+
         let text = if !is_running_member(mirror, config) {
             "the replicas are not in sync; run `outrigger recover` first"
         } else if mirror.shard == CATALOG {
@@ -97,6 +103,7 @@ impl Coordinator {
     /// Refuses a switchover to a mirror that has been unable to serve for a while. A store that is
     /// only busy gets the time of the step to catch up.
     pub(super) fn check_successor(&self, row: &Instance) -> Result<(), Denial> {
+        self.check_same_state(row)?;
         match self.readiness(row).waits_for {
             None | Some(WaitReason::Apply) => Ok(()),
             Some(reason) => Err(self.cannot_serve_text(row, reason).into()),

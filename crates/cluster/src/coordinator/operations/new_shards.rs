@@ -15,7 +15,7 @@ use crate::admin::{ClusterSpec, Outcome, Wait};
 use crate::agent::ProcessState;
 use crate::catalog::tables::DesiredState;
 use crate::catalog::{CatalogState, Change};
-use crate::coordinator::{CATALOG, Coordinator};
+use crate::coordinator::{CATALOG, Coordinator, expansion};
 
 impl Coordinator {
     pub(super) fn add_shards(
@@ -53,6 +53,7 @@ impl Coordinator {
         // The first stage records everything but the shards.
         if spec.rows.keys().any(|dbid| !state.instances.contains_key(dbid)) {
             changes.retain(|change| !matches!(change, Change::CreateShard { .. }));
+            changes.extend(expansion::record_first_shard(state, context.operation.id));
             context.wait("the new instances are not recorded yet");
         }
         context.changes = changes;

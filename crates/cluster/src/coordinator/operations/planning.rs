@@ -73,10 +73,14 @@ impl Coordinator {
         })
     }
 
-    /// Selects every replica that is out of sync, is down, or cannot serve before it is restarted.
+    /// Selects every replica that is out of sync, is down, differs from its primary, or cannot serve
+    /// before it is restarted.
     fn all_recoveries(&self, state: &CatalogState, mode: RecoverMode) -> ReplicaPlan {
         let unhealthy = kept_rows(state).filter(|row| {
-            !self.is_member(state, row) || !self.is_alive(row) || self.is_held_by_old_store(row)
+            !self.is_member(state, row)
+                || !self.is_alive(row)
+                || self.is_held_by_old_store(row)
+                || self.needs_primarys_state(row)
         });
         let recovered = unhealthy.map(|row| PlannedRecovery { instance: row.instance, mode });
         ReplicaPlan { recovered: recovered.collect(), ..ReplicaPlan::default() }
@@ -168,7 +172,12 @@ impl Coordinator {
             return Err(text.into());
         }
 
+        // More log would leave its store as wrong as it is.
+        let differs = self.needs_primarys_state(row);
+        let mode = if differs { RecoverMode::Full } else { mode };
+
         let stage = match self.pid_of(row) {
+            _ if differs => RecoveryStage::Unsound,
             Some(pid) if is_hung || is_held => RecoveryStage::Hung { pid },
             _ if mode == RecoverMode::Full && self.is_unsound_mirror(row) => RecoveryStage::Unsound,
             _ => RecoveryStage::Planned,
@@ -176,7 +185,8 @@ impl Coordinator {
 
         // A member that is held by its old store leaves the in-sync set only because it is
         // restarted. Its files are intact, so it is not rebuilt.
-        let keeps_files = self.is_primary(row) || (is_held && self.is_member(state, row));
+        let keeps_files =
+            self.is_primary(row) || (is_held && !differs && self.is_member(state, row));
         Ok(Recovery {
             mode: if keeps_files { RecoverMode::Auto } else { mode },
             max_rate_bytes: plan.max_rate_bytes,
@@ -277,10 +287,12 @@ impl Coordinator {
             let is_primary = self.is_primary(row);
             if row.shard != CATALOG {
                 // This also refuses to restart a mirror whose shard is not redundant.
-                let mirror = self.running_mirror(state, row.shard)?.instance;
+                let mirror = self.running_mirror(state, row.shard)?;
                 if is_primary {
+                    self.check_same_state(mirror)?;
+
                     // A mirror that cannot serve now may do so after its own restart.
-                    steps.push(Step::Switchover { to: mirror, is_optional: false });
+                    steps.push(Step::Switchover { to: mirror.instance, is_optional: false });
                 }
             }
 

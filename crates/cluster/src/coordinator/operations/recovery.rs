@@ -12,19 +12,21 @@
 //! 4. `Readmitted`: the step waits until it takes part in commits, and fails if it is excluded
 //!    again. A `New` replica begins here.
 //!
-//! A running mirror whose store is corrupt begins as `Unsound`, and is stopped to be rebuilt.
+//! A mirror whose store is corrupt, or differs from its primary's, begins as `Unsound`, and is
+//! stopped to be rebuilt.
 
 use outrigger_net::{ReplicaKind, ShardConfig};
 use outrigger_wal::ShardId;
 
 use super::StepContext;
 use crate::admin::{RecoverMode, ReplicaResult, Wait};
-use crate::catalog::Change;
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance};
+use crate::catalog::{Change, state_mismatch};
 use crate::coordinator::replica_changes::{bump_version, set_replicas};
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
+use crate::fingerprints::StateComparison;
 
 /// Why the recovery of a replica is given up.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +51,11 @@ enum RecoveryError {
         "the replica that it replaces is primary now; switch over, and run `outrigger recover`"
     )]
     ReplacesPrimary,
+    #[error(
+        "its state differs from that of its primary even after a rebuild, so the program does not \
+         apply its records deterministically"
+    )]
+    StillDiffers,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -219,6 +226,17 @@ impl Coordinator {
         }
 
         if self.has_joined(row, context) && self.blocking_warning(state, dbid).is_none() {
+            if recovery.mode == RecoverMode::Full && self.row_differs(row) {
+                match self.latest_comparison(row) {
+                    None => return Ok(Progress::Pending),
+                    Some(StateComparison::Different { .. }) => {
+                        return Err(RecoveryError::StillDiffers);
+                    }
+                    // Even if the new store cannot be compared, the one that differed is gone.
+                    Some(_) => context.changes.push(state_mismatch::record(instance, None)),
+                }
+            }
+
             context.operation.replicas.push(ReplicaResult { instance, mode: recovery.mode });
             self.retire(recovery.replaces, context);
             return Ok(Progress::Finished);
@@ -256,6 +274,14 @@ impl Coordinator {
     pub(super) fn is_unsound_mirror(&self, row: &Instance) -> bool {
         let Some(config) = self.catalog.config(row.shard) else { return false };
         self.detection.is_unsound(row.instance) && !self.detection.is_unsound(config.primary)
+    }
+
+    /// Returns whether a mirror's state differs from that of a primary that could supply its own.
+    pub(super) fn needs_primarys_state(&self, row: &Instance) -> bool {
+        let Some(config) = self.catalog.config(row.shard) else { return false };
+        self.differs(&config, row.instance)
+            && !self.detection.is_dead(config.primary)
+            && !self.detection.is_unsound(config.primary)
     }
 
     /// Stops a running mirror, and orders its rebuild once the primary can do without its files.

@@ -164,6 +164,10 @@ impl Coordinator {
             };
         }
 
+        if self.is_member(state, row) && self.row_differs(row) {
+            return "its state is being compared with that of its primary".to_owned();
+        }
+
         let durable = self.reported_durable(row.shard, row.instance);
         let config = self.catalog.config_in(state, row.shard);
         let lag = config

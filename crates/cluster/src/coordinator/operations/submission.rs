@@ -8,14 +8,13 @@ use outrigger_replica::internals::Denial;
 use super::PendingBatch;
 use super::planning::Plan;
 use crate::admin::{Answer, OperationId, Outcome, Task};
-use crate::archive::ArchiveSettings;
 use crate::catalog::operation::{Operation, OperationKind, RecoveryStage, Step};
 use crate::catalog::tables::{Host, truncate_text};
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::change_batches::BatchOrder;
 use crate::coordinator::connections::Requester;
 use crate::coordinator::event::Action;
-use crate::coordinator::{CATALOG, Coordinator, address_changes};
+use crate::coordinator::{CATALOG, Coordinator, address_changes, expansion};
 
 /// Limits the operations on replicas, which may wait for a lost host for any time.
 const MAX_RUNNING: usize = 32;
@@ -148,7 +147,7 @@ impl Coordinator {
         let found = state.running_operations().find(|operation| operation.id == id);
         let operation = found.ok_or_else(|| format!("operation {id} is not running"))?;
         if operation.kind == OperationKind::Expansion {
-            check_expansion_is_cancellable(state, id)?;
+            expansion::check_cancellable(state, id)?;
             changes.push(Change::CancelExpansion(id));
             return Ok(Answer::Submitted(id));
         }
@@ -172,22 +171,6 @@ impl Coordinator {
         changes.push(Change::PutOperations(vec![operation.clone().finished(Outcome::Cancelled)]));
         Ok(Answer::Done { text })
     }
-}
-
-fn check_expansion_is_cancellable(state: &CatalogState, id: OperationId) -> Result<(), Denial> {
-    let archive = ArchiveSettings::of(state).map_err(|error| error.to_string())?;
-    if archive.follow.is_some() {
-        let text = "the expansion of a second site cannot be cancelled, because its new contents \
-                    follow those of its source";
-        return Err(text.into());
-    }
-
-    state.check_cancellable(id).map_err(|error| {
-        Denial::from(format!(
-            "{error}; if a new content has lost all its replicas, see `outrigger standby activate \
-             --lost HOST,... --dry-run`"
-        ))
-    })
 }
 
 fn readdress(

@@ -1,6 +1,6 @@
 //! The replica of a node, from its creation until it is closed or rebuilt.
 
-pub(super) mod build_id;
+pub(crate) mod build_id;
 pub(super) mod lifecycle;
 pub(super) mod member;
 mod migrations;

@@ -48,8 +48,10 @@ fn record(state: &ClusterState) {
 
     for pair in pairs(state) {
         let labels = [("content", pair.shard.to_string())];
-        set("outrigger_content_available", &labels, pair.is_available());
-        set("outrigger_content_writable", &labels, pair.takes_writes());
+        if !pair.is_unused {
+            set("outrigger_content_available", &labels, pair.is_available());
+            set("outrigger_content_writable", &labels, pair.takes_writes());
+        }
         if let Some(shard) = pair.state {
             set("outrigger_content_epoch", &labels, shard.epoch.number);
         }
@@ -64,6 +66,7 @@ fn record(state: &ClusterState) {
             set("outrigger_instance_primary", &labels, replica.is_primary());
             set("outrigger_instance_preferred_primary", &labels, replica.prefers_primary());
             set("outrigger_instance_in_sync", &labels, replica.in_sync());
+            set("outrigger_instance_state_differs", &labels, replica.differs_at.is_some());
             set("outrigger_instance_lag_bytes", &labels, replica.lag_bytes());
         }
     }
@@ -114,7 +117,16 @@ mod tests {
     use outrigger_cluster::internals::admin::{Incident, Subject};
 
     use super::*;
-    use crate::cli::state::tests::sample_clusters::healthy;
+    use crate::cli::state::tests::sample_clusters::{healthy, with_differing_mirror};
+
+    #[test]
+    fn a_mirror_that_differs_needs_attention() {
+        let metrics = render(&with_differing_mirror(), &Diagnostics::default());
+        let series = "\noutrigger_instance_state_differs{content=\"0\",dbid=";
+        assert!(metrics.contains(&format!("{series}\"4\",host=\"sdw2\"}} 1")), "{metrics}");
+        assert!(metrics.contains(&format!("{series}\"2\",host=\"sdw1\"}} 0")), "{metrics}");
+        assert!(metrics.contains("\noutrigger_cluster_needs_attention 1"));
+    }
 
     #[test]
     fn a_cluster_whose_coordinator_cannot_write_needs_attention() {

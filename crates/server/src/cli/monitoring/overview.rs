@@ -124,10 +124,14 @@ fn summary(hosts: &[HostState], replicas: &[&ReplicaEntry<'_>]) -> String {
 }
 
 fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
-    let (level, condition) = if !pair.is_available() {
+    let (level, condition) = if pair.is_unused {
+        (Level::Warning, "not in use")
+    } else if !pair.is_available() {
         (Level::Critical, "unavailable")
     } else if !pair.takes_writes() {
         (Level::Critical, "writes wait")
+    } else if pair.has_state_mismatch() {
+        (Level::Warning, "mirror differs")
     } else if pair.has_single_copy_left() {
         (Level::Warning, "single copy")
     } else if pair.is_changing() || !pair.is_complete() {
@@ -171,6 +175,7 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
         Some(&ProcessState::Rebuilding { done_bytes, total_bytes }) => {
             Some(format!("{}% copied", problems::percent(done_bytes, total_bytes).unwrap_or(0)))
         }
+        _ if replica.is_sound() && replica.differs_at.is_some() => Some("differs".to_owned()),
         _ if replica.is_sound() && replica.is_waiting() => Some("not ready".to_owned()),
         _ if replica.is_sound() => None,
         _ if replica.is_unlinked() => Some("no link".to_owned()),

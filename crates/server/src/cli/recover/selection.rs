@@ -5,8 +5,8 @@
 //! - It is out of sync, or does not run. It catches up from its own files, unless `-F` is given.
 //! - It runs, but is *held by its old store*: work of an epoch that has ended still uses the store,
 //!   which therefore cannot close. Its process is restarted.
-//! - It is a mirror whose store is *unsound*, which means that the store is corrupt or supplies no
-//!   snapshot. It is rebuilt in full.
+//! - It is a mirror whose store is *unsound*, which means that the store is corrupt, supplies no
+//!   snapshot, or differs from the primary's. It is rebuilt in full.
 
 use std::fmt;
 
@@ -166,7 +166,7 @@ pub(super) fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<In
 }
 
 fn choose_mode(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, requested: RecoverMode) -> RecoverMode {
-    if is_held_by_old_store(replica) && replica.is_member() {
+    if is_held_by_old_store(replica) && replica.is_member() && replica.differs_at.is_none() {
         // Nothing is wrong with its files, so a restart suffices even with `-F`.
         RecoverMode::Auto
     } else if is_unsound_mirror(pair, replica) {
@@ -205,7 +205,7 @@ fn is_held_by_old_store(replica: &ReplicaEntry<'_>) -> bool {
 
 /// Returns whether a mirror's store is unsound, and its primary can supply a sound one.
 fn is_unsound_mirror(pair: &Pair<'_>, mirror: &ReplicaEntry<'_>) -> bool {
-    has_unsound_store(mirror)
+    (has_unsound_store(mirror) || mirror.differs_at.is_some())
         && !mirror.is_being_removed()
         && pair.primary().is_some_and(|primary| primary.is_alive() && !has_unsound_store(primary))
 }

@@ -74,10 +74,12 @@ pub(super) fn page(state: &ClusterState, assessment: &Assessment) -> Page {
     page
 }
 
-/// Returns whether the cluster has shut itself down, or runs with a shard that nobody can serve.
+/// Returns whether the cluster has shut itself down, or runs with a shard that clients need and
+/// nobody can serve.
 fn is_probably_unavailable(state: &ClusterState, pairs: &[Pair<'_>]) -> bool {
     matches!(state.run_state, ClusterRunState::ShutDown { .. })
-        || (state.run_state.is_running() && !pairs.iter().all(Pair::is_usable))
+        || (state.run_state.is_running()
+            && !pairs.iter().all(|pair| pair.is_usable() || pair.is_unused))
 }
 
 fn add_unless_empty(

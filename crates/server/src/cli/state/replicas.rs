@@ -28,6 +28,8 @@ pub(in crate::cli) struct ReplicaEntry<'a> {
     pub(in crate::cli) instance: Option<&'a InstanceState>,
     /// Its entry in the configuration; `None` if it has none.
     pub(in crate::cli) status: Option<&'a ReplicaState>,
+    /// The LSN at which this mirror's state was found to differ from its primary's.
+    pub(in crate::cli) differs_at: Option<Lsn>,
 }
 
 /// A shard with its replicas; WarehousePG calls it a segment pair.
@@ -38,6 +40,8 @@ pub(in crate::cli) struct Pair<'a> {
     pub(in crate::cli) state: Option<&'a ShardState>,
     /// The preferred primary first, then ordered by dbid.
     pub(in crate::cli) replicas: Vec<ReplicaEntry<'a>>,
+    /// Whether an expansion has added it, and it serves no rows yet.
+    pub(in crate::cli) is_unused: bool,
 }
 
 /// The state of a replication stream, as WarehousePG's tables know it.
@@ -72,7 +76,9 @@ pub(in crate::cli) fn pairs(state: &ClusterState) -> Vec<Pair<'_>> {
         rows.entry(instance.row.shard).or_default().push(instance);
     }
 
-    rows.into_iter().map(|(shard, rows)| pair(shard, recorded.get(&shard).copied(), rows)).collect()
+    rows.into_iter()
+        .map(|(shard, rows)| pair(state, shard, recorded.get(&shard).copied(), rows))
+        .collect()
 }
 
 /// Returns all shards but the catalog.
@@ -86,6 +92,7 @@ pub(super) fn catalog_pair(state: &ClusterState) -> Option<Pair<'_>> {
 }
 
 fn pair<'a>(
+    state: &ClusterState,
     shard: ShardId,
     recorded: Option<&'a ShardState>,
     rows: Vec<&'a InstanceState>,
@@ -97,6 +104,7 @@ fn pair<'a>(
             shard,
             instance: Some(instance),
             status: statuses.iter().find(|status| status.instance == instance.row.instance),
+            differs_at: None,
         })
         .collect();
 
@@ -107,9 +115,16 @@ fn pair<'a>(
         shard,
         instance: None,
         status: Some(status),
+        differs_at: None,
     }));
     replicas.sort_by_key(|replica| (!replica.prefers_primary(), replica.dbid()));
-    Pair { shard, state: recorded, replicas }
+
+    for mirror in replicas.iter_mut().filter(|replica| !replica.is_primary()) {
+        mirror.differs_at = state.state_mismatch(mirror.id());
+    }
+
+    let is_unused = state.expansion.as_ref().is_some_and(|it| it.unused_shards.contains(&shard));
+    Pair { shard, state: recorded, replicas, is_unused }
 }
 
 impl<'a> Pair<'a> {
@@ -177,6 +192,11 @@ impl<'a> Pair<'a> {
     /// Returns whether every replica is sound.
     pub(in crate::cli) fn is_complete(&self) -> bool {
         self.remaining().all(ReplicaEntry::is_sound)
+    }
+
+    /// Returns whether the state of a mirror differs from the primary's.
+    pub(in crate::cli) fn has_state_mismatch(&self) -> bool {
+        self.remaining().any(|replica| replica.differs_at.is_some())
     }
 
     /// Returns whether commits wait for a mirror that the coordinator does not hear from.

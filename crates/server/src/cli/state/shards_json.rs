@@ -42,6 +42,7 @@ fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
         "held": replica.is_excluded(),
         "in_touch": status.is_some_and(|status| status.is_reachable),
         "catching_up": replica.is_recovering(),
+        "state_differs_at_lsn": replica.differs_at.map(|at| at.0),
         "seen": replica.health_text(),
         "pid": replica.pid(),
         "durable_lsn": replica.durable().0,

@@ -1,6 +1,7 @@
 //! Tests of each table, for each condition of a cluster.
 
 mod causes;
+mod expansions;
 mod explanations;
 mod narrow_terminals;
 mod readiness;
@@ -50,6 +51,16 @@ fn the_summary_of_a_large_cluster_lists_only_the_contents_that_need_a_look() {
     let page = details::brief(&state);
     assert_eq!(json(&page)["summary"].as_array().unwrap().len(), 1);
     assert!(page.text().contains("1023 contents are in sync"));
+}
+
+#[test]
+fn a_mirror_that_differs_is_a_problem_that_a_recovery_cures() {
+    let found = problems_of(&sample_clusters::with_differing_mirror());
+    let [finding] = &found["findings"].as_array().unwrap()[..] else { panic!("{found}") };
+    assert_eq!(finding["what"], "the mirror of content 0 has another state than its primary");
+    assert_eq!(finding["where"], "dbid 4 (sdw2:8000), /data/sdw2/mirror/gpseg0");
+    assert_eq!(finding["effects"][0], "content 0 cannot fail over or switch over");
+    assert_eq!(finding["next"], "`outrigger recover` rebuilds the mirror from its primary");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use outrigger_cluster::internals::admin::{ClusterState, Diagnostics, Subject};
 
 use super::Finding;
-use super::instances::store_fault;
+use super::instances::{state_mismatch, store_fault};
 use super::wording::{ONE_DISK, contents, single_copies, unix_moment};
 use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry};
 
@@ -16,8 +16,10 @@ use crate::cli::state::replicas::{CATALOG, Pair, ReplicaEntry};
 pub(super) struct Evidence<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) diagnostics: &'a Diagnostics,
-    /// The shards of `state`, including the catalog.
+    /// The shards of `state` that are in use, including the catalog.
     pub(super) pairs: &'a [Pair<'a>],
+    /// The shards that an expansion has added, and that serve no rows yet.
+    pub(super) unused_pairs: &'a [Pair<'a>],
     pub(super) now: SystemTime,
 }
 
@@ -32,7 +34,10 @@ impl Evidence<'_> {
         findings.extend(warnings.filter_map(|warning| self.consistency_warning(warning)));
         findings.extend(self.lost_majority());
         findings.extend(self.coordinator_disk());
-        findings.extend(state.hosts.iter().filter_map(|host| self.host(host)));
+        findings.extend(self.stalled_expansion());
+
+        let hosts = state.hosts.iter().filter(|host| !self.is_awaited_by_expansion(host));
+        findings.extend(hosts.filter_map(|host| self.host(host)));
         findings.extend(state.votes.iter().filter_map(|vote| self.vote(vote)));
 
         // Every instance of a cluster that is down would get a finding, and all for one cause.
@@ -43,6 +48,7 @@ impl Evidence<'_> {
 
         findings.extend(self.data_pairs().filter_map(|pair| self.shard(pair)));
         findings.extend(self.data_pairs().flat_map(|pair| self.unready_replicas(pair)));
+        findings.extend(self.replicas().filter_map(state_mismatch));
         findings.extend(self.absent_instances());
         findings.extend(state.instances.iter().filter_map(store_fault));
         findings.extend(state.hosts.iter().filter_map(|host| self.network(&host.host.name)));

@@ -1,5 +1,5 @@
 //! Findings about single instances on hosts that are otherwise in service: one that is down, lags
-//! or is cut off from its primary, and a store that fails.
+//! or is cut off from its primary, and a store that fails or differs.
 
 use outrigger_cluster::internals::ProcessState;
 use outrigger_cluster::internals::admin::{InstanceCondition, InstanceState, Subject};
@@ -136,6 +136,21 @@ impl Evidence<'_> {
         let since = self.incident_start(&Subject::Instance(mirror.dbid()?));
         Some(Finding { since, ..Finding::new(what, mirror.place(), why, next) })
     }
+}
+
+/// Reports a mirror whose state differs from that of its primary.
+pub(super) fn state_mismatch(mirror: &ReplicaEntry<'_>) -> Option<Finding> {
+    let at = mirror.differs_at?;
+    let shard = mirror.shard;
+    let what = format!("the mirror of content {shard} has another state than its primary");
+    let why = format!(
+        "their fingerprints differ at LSN {at}: a store is damaged, or the program does not apply \
+         its records deterministically"
+    );
+
+    let next = "`outrigger recover` rebuilds the mirror from its primary";
+    let effects = vec![format!("content {shard} cannot fail over or switch over")];
+    Some(Finding { effects, ..Finding::new(what, mirror.place(), why, next) })
 }
 
 /// Reports a store that fails while its instance is up. A heartbeat names only the failing call.

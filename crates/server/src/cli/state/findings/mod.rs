@@ -4,12 +4,13 @@
 //! disagree. Whatever merely follows from a cause, as a failover does from a lost host, is an
 //! effect within that finding.
 //!
-//! [`evidence`] puts the findings in order. They are worded in [`cluster`], [`hosts`], [`shards`]
-//! and [`instances`], and [`verdict`] sums them up in one line. Nothing here changes the cluster or
+//! [`evidence`] puts the findings in order. They are worded in [`cluster`], [`expansion`],
+//! [`hosts`], [`shards`] and [`instances`], and [`verdict`] sums them up in one line. Nothing here changes the cluster or
 //! asks it anything.
 
 mod cluster;
 mod evidence;
+mod expansion;
 mod hosts;
 mod instances;
 mod shards;
@@ -102,8 +103,8 @@ impl Assessment {
         others: Vec<Finding>,
         now: SystemTime,
     ) -> Self {
-        let pairs = pairs(state);
-        let evidence = Evidence { state, diagnostics, pairs: &pairs, now };
+        let (unused, used): (Vec<_>, _) = pairs(state).into_iter().partition(|pair| pair.is_unused);
+        let evidence = Evidence { state, diagnostics, pairs: &used, unused_pairs: &unused, now };
         let report = ArchiveReport::of(diagnostics);
 
         let mut findings = evidence.findings();

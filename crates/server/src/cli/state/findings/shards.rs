@@ -94,7 +94,9 @@ impl Evidence<'_> {
         let switched: Vec<_> = self
             .pairs
             .iter()
-            .filter(|pair| pair.is_served_by_mirror() && pair.is_ready())
+            .filter(|pair| {
+                pair.is_served_by_mirror() && pair.is_ready() && !pair.has_state_mismatch()
+            })
             .collect();
         let subject = Subject::Roles(switched.first()?.shard);
         let contents = contents(switched.iter().copied())?;

@@ -142,8 +142,16 @@ pub(in crate::cli) fn with_contents(contents: u16) -> ClusterState {
         settings: BTreeMap::from([("mirroring".to_owned(), 2)]),
         operations: Vec::new(),
         expansion_progress: None,
+        expansion: None,
         instances,
     }
+}
+
+/// Returns a cluster in which the state of dbid 4 was found to differ at LSN 4096.
+pub(in crate::cli) fn with_differing_mirror() -> ClusterState {
+    let mut state = healthy();
+    state.settings.insert(format!("state_mismatch.{:032x}", 4), 4096);
+    state
 }
 
 pub(in crate::cli) fn instance(state: &mut ClusterState, dbid: u16) -> &mut InstanceState {
