@@ -88,7 +88,10 @@ pub use commit_status::CommitStatus;
 pub use config::LocalCluster;
 pub use config::register::{Conflict, DurableReport, Initiator, Register, ReportError};
 pub use control::{ControlError, Identity};
-pub use core::{AtLimit, BaseBackupNeed, FailureCause, Role, SwitchoverRequest, SyncLevel};
+pub use core::{
+    AtLimit, BaseBackupNeed, FailureCause, Retention, RetentionLimit, RetentionWarning, Role,
+    SwitchoverRequest, SyncLevel,
+};
 pub use data_part::VolumeError;
 pub use panic::Panic;
 pub use runtime::{

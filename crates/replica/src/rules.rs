@@ -145,6 +145,8 @@ rules! {
     L5Judge: ShardSimulator;
     /// Log rule 10: log is recycled only below the store's last durable checkpoint.
     L10Recycle: ShardSimulator;
+    /// Log rule 10: a store that replays releases no log, because a later command may retain it.
+    L10Replay: ScriptedTest;
     /// S9: an epoch is durably ended before that is announced, and nothing is served in it
     /// afterwards.
     S9StepDown: ShardSimulator;

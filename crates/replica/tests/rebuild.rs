@@ -12,7 +12,7 @@ use outrigger_replica::StateStore;
 use outrigger_replica::internals::{
     BackupRefused, BlockRange, ChunkRange, ControlFile, OldStore, OpenParams, RebuildAction,
     RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, TransferRequest,
-    TransferResponse, TransferServer,
+    TransferResponse, TransferServer, UnrepairedRange,
 };
 use outrigger_wal::internals::disk::{DiskExt, DiskOp};
 use outrigger_wal::{DurableMark, Epoch, FileId, InstanceId, LogId, Lsn, Micros};
@@ -45,6 +45,69 @@ fn a_full_rebuild_reproduces_its_source() {
     assert!(log_start > 0, "this test needs a log with several segments");
     assert_eq!(primary.held.len(), 1, "the log is retained until the replica streams");
     assert!(primary.held.values().all(|from| from.0 == log_start));
+}
+
+/// Returns a primary whose snapshot lies in the sixth segment or later.
+fn retaining(from: Lsn) -> Primary {
+    let mut primary = Primary::new(1);
+    while primary.log.durable().0 < 5 * SEGMENT {
+        primary.put("message", &[7; 100_000]);
+    }
+    primary.readers_need = from;
+    primary
+}
+
+fn rebuilt_log_start(primary: &mut Primary) -> Lsn {
+    let mut directory = Directory::default();
+    Wire::new(1).run(primary, &mut directory, short_plan(), unchanged).unwrap();
+    check_rebuilt(primary, &mut directory);
+
+    let start = directory.control().retain_from;
+    assert_eq!(primary.held[&REPLICA], start);
+    start
+}
+
+/// A rebuild once copied the log only from its snapshot on, so replacing every disk in turn lost
+/// the records that consumers had yet to read.
+#[test]
+fn a_rebuild_copies_the_log_that_its_source_keeps_for_readers() {
+    assert_eq!(rebuilt_log_start(&mut retaining(Lsn::ZERO)), Lsn::ZERO);
+    assert_eq!(rebuilt_log_start(&mut retaining(Lsn(2 * SEGMENT + 9))), Lsn(2 * SEGMENT));
+
+    let mut recycled = retaining(Lsn::ZERO);
+    let start = recycled.log.recycle_below(Lsn(SEGMENT + 1), &mut Vec::new());
+    assert_eq!((start, rebuilt_log_start(&mut recycled)), (Lsn(SEGMENT), Lsn(SEGMENT)));
+}
+
+#[test]
+fn retained_log_that_cannot_be_repaired_does_not_prevent_a_rebuild() {
+    let mut primary = retaining(Lsn::ZERO);
+    primary.corrupt_ranges.push(UnrepairedRange {
+        from: Lsn(SEGMENT + 4096),
+        to: Lsn(2 * SEGMENT),
+        cause: "checksum".to_owned(),
+        is_lost_everywhere: false,
+    });
+    assert_eq!(rebuilt_log_start(&mut primary), Lsn(2 * SEGMENT));
+}
+
+#[test]
+fn fetched_log_is_reused_when_the_retained_log_has_moved_on() {
+    let mut primary = retaining(Lsn::ZERO);
+    let mut directory = Directory::default();
+    let mut wire = Wire::new(1);
+    let lose_session = |wire: &mut Wire, primary: &mut Primary, _: &mut RebuildTarget, answer| {
+        if primary.readers_need == Lsn::ZERO && wire.moved_bytes > 4 * SEGMENT {
+            primary.readers_need = Lsn(SEGMENT + 1);
+            wire.source = TransferServer::new(identity(PRIMARY), 77, 0);
+        }
+        answer
+    };
+    wire.run(&mut primary, &mut directory, short_plan(), lose_session).unwrap();
+
+    check_rebuilt(&mut primary, &mut directory);
+    assert_eq!((wire.asked["open"], directory.control().retain_from), (2, Lsn(SEGMENT)));
+    assert!(wire.moved_bytes < 6 * SEGMENT, "{} bytes were sent", wire.moved_bytes);
 }
 
 /// Two words of the value cancel XXH3's public constants, so their upper halves can be exchanged

@@ -8,11 +8,13 @@ use std::time::Duration;
 use outrigger_replica::internals::{Event, Limit, MemoryConfigStore, SlotBudget};
 use outrigger_replica::{
     AtLimit, Identity, PairStore, PendingCommit, Replica, ReplicaError, ReplicaOptions,
+    RetentionLimit,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 
 use crate::loopback::own_address;
+use crate::world::World;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SEGMENT: u64 = 1 << 20;
@@ -228,4 +230,21 @@ fn a_mirror_whose_log_was_retained_can_catch_up() {
     assert_eq!(drops, 1, "only for the time when the mirror was away");
     mirror.close().expect("closes");
     primary.close().expect("closes");
+}
+
+#[test]
+fn the_log_of_a_state_is_limited_by_the_setting_or_by_the_disk() {
+    let SlotBudget { max_bytes, min_free_bytes, .. } = SlotBudget::default();
+    let mut core = World::started().core;
+    assert_eq!(core.retention(), None);
+
+    core.set_state_retention(Some(Lsn::ZERO));
+    let mut with_free = |free_bytes| {
+        core.set_free_bytes(free_bytes);
+        let retention = core.retention().expect("the state names an LSN");
+        (retention.limit_bytes, retention.warning.map(|warning| warning.limit))
+    };
+    assert_eq!(with_free(1 << 40), (max_bytes, None));
+    assert_eq!(with_free(min_free_bytes + SEGMENT), (SEGMENT, None));
+    assert_eq!(with_free(min_free_bytes - 1), (0, Some(RetentionLimit::DiskSpace)));
 }

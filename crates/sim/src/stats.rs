@@ -63,6 +63,8 @@ counters! {
     resent [Shard Group] "writes sent again";
     settled [] "writes settled";
 
+    retained_logs [] "recyclings and base backups while the state retained log";
+
     kills [] "kills";
     power_cuts [Shard Group] "power cuts";
     pauses [] "pauses";

@@ -14,6 +14,7 @@ mod flapping_replicas;
 mod interleavings;
 mod majorities;
 mod model_runs;
+mod retention;
 mod scripted;
 mod shard_sim_runs;
 mod start_grace;

@@ -5,9 +5,9 @@
 //! disk, and all rebuilds together use at most one CPU core and the configured bandwidth. A client
 //! that does not read its responses is disconnected.
 //!
-//! Only the request for the replica's summary is answered on the network thread. It needs no disk
-//! I/O, and lets a rebuild learn that its source was deposed even if the source's backup thread
-//! hangs.
+//! Only the requests for the replica's summary and its read index are answered on the network
+//! thread, because they need no disk I/O. The summary lets a rebuild learn that its source was
+//! deposed even if the source's backup thread hangs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use outrigger_replica::{Replica, StateStore};
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
 
+use super::HANG_LIMIT;
 use super::repair_worker::RepairQueue;
 use crate::error::Error;
 
@@ -90,6 +91,15 @@ impl RequestDispatcher {
         };
         if request == TransferRequest::Summary {
             return reply.send(&TransferResponse::Summary(ReplicaSummary::of(&served.replica)));
+        }
+        if request == TransferRequest::ReadIndex {
+            let replica = served.replica.clone();
+            return served.replica.spawn(async move {
+                let index = replica.read_index(HANG_LIMIT).await;
+                let response =
+                    index.map_or_else(TransferResponse::retry_later, TransferResponse::ReadIndex);
+                reply.send(&response);
+            });
         }
 
         let sent = served.backup_queue.try_send((request, reply));

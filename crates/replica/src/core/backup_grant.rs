@@ -56,6 +56,9 @@ pub struct BackupGrant {
     /// End of the log that belongs to the backup. It includes the epoch's first block and what the
     /// replica has acknowledged, so it may lie after `commit`.
     pub log_end: Lsn,
+    /// The LSN from which the source keeps the log for its readers. The backup includes that log,
+    /// or replacing every disk in turn would lose it.
+    pub readers_need: Lsn,
     /// Epochs of the source's log, oldest first.
     pub epochs: Vec<EpochEntry>,
 }
@@ -87,7 +90,7 @@ impl RetentionHolds {
         };
     }
 
-    /// Returns the LSN from which log is retained. Holds more than `max_bytes` behind the end are
+    /// Returns the LSN from which log is retained. Holds more than `max_bytes` before `end` are
     /// ignored.
     pub(super) fn retain_from(&self, end: Lsn, max_bytes: u64) -> Lsn {
         let oldest = Lsn(end.0.saturating_sub(max_bytes));
@@ -153,6 +156,7 @@ impl ReplicaCore {
             coordinator_epoch: self.control.coordinator_epoch,
             commit: self.commit,
             log_end,
+            readers_need: self.readers_need(),
             epochs: self.log.epochs().to_vec(),
         })
     }

@@ -103,8 +103,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Recycles log that nobody needs: it lies below the store's last durable checkpoint, and every
-    /// replica has it.
+    /// Recycles log that nobody needs: it lies below the store's last durable checkpoint, every
+    /// replica has it, and it is not retained for readers.
     pub(super) fn poll_retention(&mut self, out: &mut Vec<Action>) {
         let replicas_need = match (&self.phase, &self.config) {
             (Phase::Primary(primary), Some(config)) => {
@@ -128,11 +128,10 @@ impl ReplicaCore {
             self.apply_queue.applied()
         };
 
-        let recent_bytes = self.options.retain_bytes;
         let max_hold_bytes = self.options.max_backup_retain_bytes;
         let floor = self
             .slots
-            .retain_from(self.log.end(), recent_bytes, max_hold_bytes)
+            .retain_from(self.log.end(), self.readers_need(), max_hold_bytes)
             .min(retain_from)
             .min(store_needs)
             // Log that the store still reads is retained, even for a read in flight. Such a read

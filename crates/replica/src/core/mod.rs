@@ -22,8 +22,8 @@
 //! - `primary_stream`: the stream from the primary, as a mirror sees it
 //! - `apply_queue`: committed blocks on their way to the store
 //! - `control_writer`: writes of the control file; `log_reads`: reads from the log's files
-//! - `slots`: log retained for others; `levels`: the other sync levels; `read_index`: linearizable
-//!   reads
+//! - `slots`: log retained for other replicas; `retention`: log retained for readers
+//! - `levels`: the other sync levels; `read_index`: linearizable reads
 //! - `durable_floor`: what this replica is known to hold durably
 //! - `links`, `op_ids`: ids; `output`: actions and messages of a step
 //!
@@ -78,6 +78,7 @@ mod read_index;
 mod recorded_set;
 mod replay_end;
 mod replication;
+mod retention;
 mod slots;
 mod spare_space;
 mod store_ahead;
@@ -105,6 +106,7 @@ pub use model_check::Timer;
 pub use options::CoreOptions;
 pub use peers::{StreamState, StreamStatus};
 pub use phase::Role;
+pub use retention::{Retention, RetentionLimit, RetentionWarning};
 pub use slots::{AtLimit, Growth, Limit, SlotBudget, SlotNeed, time_left as slot_time_left};
 pub use switchover::SwitchoverRequest;
 
@@ -122,6 +124,7 @@ use op_ids::{OpIds, first_log_op};
 use output::Output;
 use phase::Phase;
 use primary_stream::PrimaryMarks;
+use retention::StateRetention;
 use slots::Slots;
 use spare_space::SpareSpace;
 use store_ahead::StorePhase;
@@ -174,6 +177,7 @@ pub struct ReplicaCore {
     checkpointed: Lsn,
     spare_space: SpareSpace,
     slots: Slots,
+    state_retention: StateRetention,
 
     phase: Phase,
     links: Links,
@@ -272,6 +276,7 @@ impl ReplicaCore {
             checkpointed: applied,
             spare_space: SpareSpace::default(),
             slots: Slots::new(options.slots),
+            state_retention: StateRetention::new(log.end()),
             replicated_at: None,
             phase: Phase::Waiting,
             links: Links::new(),
@@ -450,8 +455,9 @@ impl ReplicaCore {
     }
 
     /// Sets the free space on the log's disk, in bytes.
-    pub const fn set_free_bytes(&mut self, free_bytes: u64) {
+    pub fn set_free_bytes(&mut self, free_bytes: u64) {
         self.slots.set_free_bytes(free_bytes);
+        self.measure_room(free_bytes);
     }
 
     /// Returns where to add messages to other replicas. They carry the epoch, version and commit

@@ -231,6 +231,10 @@ impl Slots {
         self.free_bytes
     }
 
+    pub(super) fn is_disk_low(&self) -> bool {
+        self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes)
+    }
+
     /// Returns how much log the disk can spare for rebuilds and repairs. Below a quarter of
     /// `min_free_bytes` that is as much as is still free, so that a rebuild can finish on a small
     /// volume, but cannot fill it.
@@ -259,16 +263,15 @@ impl Slots {
         self.holds.release_rebuild(replica);
     }
 
-    /// Returns the LSN from which log is retained although no mirror needs it: recent log, and log
+    /// Returns the LSN from which log is retained although no mirror needs it: for readers, and
     /// for rebuilds, repairs and the archive. `end` is the end of the log.
-    pub(super) fn retain_from(&self, end: Lsn, recent_bytes: u64, max_hold_bytes: u64) -> Lsn {
-        let is_disk_low = self.free_bytes.is_some_and(|free| free < self.budget.min_free_bytes);
-        let recent = end.0.saturating_sub(if is_disk_low { 0 } else { recent_bytes });
-        let held = self.holds.retain_from(end, max_hold_bytes.min(self.spare_bytes_for_holds()));
+    pub(super) fn retain_from(&self, end: Lsn, readers_need: Lsn, max_hold_bytes: u64) -> Lsn {
+        // A rebuild copies all of the readers' log, so only what it holds beyond that is limited.
+        let max_hold_bytes = max_hold_bytes.min(self.spare_bytes_for_holds());
+        let retained = self.holds.retain_from(readers_need, max_hold_bytes).min(readers_need);
 
-        let retained = held.min(Lsn(recent));
         match self.archive {
-            Some(from) if !is_disk_low && end.since(from) <= self.budget.max_bytes => {
+            Some(from) if !self.is_disk_low() && end.since(from) <= self.budget.max_bytes => {
                 retained.min(from)
             }
             _ => retained,
@@ -507,7 +510,7 @@ mod tests {
     #[test]
     fn an_archive_that_has_stopped_cannot_fill_the_disk() {
         let mut slots = Slots::new(BUDGET);
-        let retained = |slots: &Slots, end| slots.retain_from(Lsn(end), 0, u64::MAX).0;
+        let retained = |slots: &Slots, end| slots.retain_from(Lsn(end), Lsn(end), u64::MAX).0;
         slots.set_hold(RetainReason::Archive, Some(Lsn::ZERO), Lsn(SEGMENT));
         assert_eq!(retained(&slots, 101 * SEGMENT), SEGMENT);
         assert_eq!(retained(&slots, 102 * SEGMENT), 102 * SEGMENT);
@@ -522,10 +525,20 @@ mod tests {
         let end = Lsn(50 * SEGMENT);
 
         slots.set_free_bytes(100 * SEGMENT);
-        assert_eq!(slots.retain_from(end, 0, u64::MAX), Lsn(SEGMENT));
+        assert_eq!(slots.retain_from(end, end, u64::MAX), Lsn(SEGMENT));
 
         slots.set_free_bytes(40 * SEGMENT);
-        assert_eq!(slots.retain_from(end, 0, u64::MAX), end);
+        assert_eq!(slots.retain_from(end, end, u64::MAX), end);
+    }
+
+    #[test]
+    fn a_rebuild_may_copy_more_log_for_readers_than_it_could_hold_by_itself() {
+        let mut slots = Slots::new(BUDGET);
+        slots.set_hold(RetainReason::Rebuild(InstanceId(2)), Some(Lsn(SEGMENT)), Lsn::ZERO);
+        let retained = |readers| slots.retain_from(Lsn(90 * SEGMENT), Lsn(readers), 10 * SEGMENT).0;
+
+        assert_eq!(retained(11 * SEGMENT), SEGMENT);
+        assert_eq!(retained(12 * SEGMENT), 12 * SEGMENT);
     }
 
     #[test]

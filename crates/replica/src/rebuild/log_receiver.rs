@@ -52,7 +52,13 @@ impl LogReceiver {
             .with_segment_bytes(Some(segment_bytes));
 
         match recover(disk, &options) {
-            Ok(Some(found)) if found.start == from && from < found.end && found.end <= to => {
+            Ok(Some(found)) if found.start <= from && from < found.end && found.end <= to => {
+                // The retained log moves on between two sessions, and may take hours to fetch again.
+                let (first_needed, _) = receiver.segment_offset(from);
+                for number in found.segments.iter().filter(|number| **number < first_needed) {
+                    disk.blocking().remove(FileId::Segment(*number))?;
+                }
+
                 receiver.blocks.at = found.end;
                 receiver.hash = Some(found.hash);
                 receiver.segment = found.end.0.saturating_sub(1).checked_div(segment_bytes);

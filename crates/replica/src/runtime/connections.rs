@@ -21,7 +21,7 @@ use outrigger_net::internals::{
     connect_to_any_with, run_tcp_connection,
 };
 use outrigger_net::{
-    Capabilities, Envelope, Frame, FrameLimits, Message, RefusalReason, Role, encode_frame,
+    Capabilities, Envelope, Frame, FrameLimits, Message, RefusalReason, Role, Tls, encode_frame,
 };
 use outrigger_wal::{DiskError, InstanceId, Shortage};
 use parking_lot::{Mutex, RwLock};
@@ -185,6 +185,10 @@ impl Connections {
             service: RwLock::new(service),
             thread: Mutex::new(Some(thread)),
         })
+    }
+
+    pub(super) const fn tls(&self) -> Option<&Tls> {
+        self.settings.tls.as_ref()
     }
 
     pub(super) fn listener_refusal(&self) -> Option<DiskError> {

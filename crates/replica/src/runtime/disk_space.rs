@@ -1,5 +1,5 @@
 //! Thread that monitors the free disk space of the log and the store, and exports metrics for
-//! replication slots.
+//! replication slots and for the log that the state retains.
 //!
 //! The checks need their own thread because a call to a hung file system may never return. The
 //! thread exits with the replica.
@@ -13,6 +13,7 @@ use outrigger_wal::internals::disk::free_bytes;
 
 use super::driver::Shared;
 use super::{Role, Status};
+use crate::core::Retention;
 use crate::data_part::DataPart;
 
 /// Interval of the checks. A fast log writes a quarter of a gigabyte in this time.
@@ -25,6 +26,7 @@ pub(super) fn watch(data_dir: &Path, weak: Weak<Shared>) -> std::io::Result<()> 
     let [log_dir, store_dir] = DataPart::both(data_dir).map(DataPart::path);
     let run = move || {
         let mut last_end = None;
+        let mut last_warning = None;
         loop {
             let log_free_bytes = free_bytes(&log_dir);
             // A store may keep its files elsewhere, or have none.
@@ -39,6 +41,14 @@ pub(super) fn watch(data_dir: &Path, weak: Weak<Shared>) -> std::io::Result<()> 
 
             let status = shared.status();
             report_status(&status, &shared.metrics.labels);
+            report_retention(status.retention, &shared.metrics.labels);
+            let warning = status.retention.and_then(|retention| retention.warning);
+            if std::mem::replace(&mut last_warning, warning) != warning
+                && let Some(reason) = warning
+            {
+                tracing::warn!(%reason, "this replica is short of room for retained log");
+            }
+
             for stream in shared.streams() {
                 let mut labels = shared.metrics.labels.clone();
                 labels.push(Label::new("replica", stream.replica.to_string()));
@@ -74,6 +84,13 @@ fn report_status(status: &Status, labels: &[Label]) {
     if let Some(free) = status.least_free_bytes() {
         gauge!("outrigger_replica_free_bytes", labels()).set(number(free));
     }
+}
+
+fn report_retention(retention: Option<Retention>, labels: &[Label]) {
+    let bytes = retention.map_or(0.0, |retention| number(retention.bytes));
+    gauge!("outrigger_retention_bytes", labels.iter()).set(bytes);
+    let limit = retention.map_or(f64::INFINITY, |retention| number(retention.limit_bytes));
+    gauge!("outrigger_retention_limit_bytes", labels.iter()).set(limit);
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a gauge")]

@@ -45,7 +45,10 @@ impl Replica {
     pub fn block_start_before(&self, lsn: Lsn) -> Lsn {
         self.shared.with_log(|log| {
             let start = if lsn == log.end() { Some(lsn) } else { log.boundary_before(lsn) };
-            start.unwrap_or_default().max(log.start())
+
+            // The index lacks the segments that recovery has not read, but each begins with a block.
+            let segment = Lsn(lsn.0 - lsn.0 % log.segment_bytes());
+            start.unwrap_or_default().max(segment).max(log.start())
         })
     }
 

@@ -42,7 +42,7 @@ use std::time::Duration;
 use ::metrics::{Label, counter};
 use driver::Shared;
 use outrigger_net::internals::{Port, TransportConfig};
-use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_net::{ConfigVersion, ShardConfig, Tls};
 use outrigger_wal::internals::disk::{DirLock, InlineDisk};
 use outrigger_wal::{
     DiskError, Epoch, InstanceId, Lsn, MethodConstraints, Micros, SavedRange, WriteMethod,
@@ -51,7 +51,7 @@ use outrigger_wal::{
 use crate::control::{ControlFile, Identity};
 use crate::core::{
     BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event, FailureCause,
-    Fitness, HostFault, Input, RetainReason, Role, ServingBlocker, StreamStatus,
+    Fitness, HostFault, Input, RetainReason, Retention, Role, ServingBlocker, StreamStatus,
 };
 use crate::data_part::{VolumeError, claim_volumes};
 use crate::store::{StateStore, StoreFault, StoreHooks};
@@ -209,6 +209,8 @@ pub struct Status {
     pub free_bytes: Option<u64>,
     /// The same for the store's disk, which may be another one.
     pub store_free_bytes: Option<u64>,
+    /// The log that the store [retains](StateStore::retain_from), if it names an LSN.
+    pub retention: Option<Retention>,
     /// Why work on the log or the control file waits at the moment: the disk is full, or the
     /// operating system lacks the descriptors or the memory to open a file.
     /// [`DiskError::shortage`] says which. The replica continues by itself.
@@ -444,6 +446,13 @@ impl Replica {
     #[must_use]
     pub fn listener_refusal(&self) -> Option<DiskError> {
         self.shared.links.listener_refusal()
+    }
+
+    /// Returns the TLS settings with which this replica connects to others.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.shared.links.tls()
     }
 
     /// Returns the id under which configurations list this replica.

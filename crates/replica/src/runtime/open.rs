@@ -26,7 +26,7 @@ use crate::data_part::{DataPart, claim_volumes};
 use crate::if_missing::IfMissing;
 use crate::log_recovery::{LogCheck, recover_log};
 use crate::rules::Rules;
-use crate::store::StateStore;
+use crate::store::{StateStore, StoreError};
 
 /// Bytes that are read at a time to find out whether a log is blank.
 const BLANK_CHUNK_BYTES: u32 = 1 << 20;
@@ -203,7 +203,7 @@ pub(super) fn open(
     options.core.store_runs_ahead = store.runs_ahead();
     if store.runs_ahead() && options.store_hooks.is_none() {
         let what = "run ahead, because nothing reopens it; run it in a `Node`";
-        return Err(crate::StoreError::Unsupported { what }.into());
+        return Err(StoreError::Unsupported { what }.into());
     }
 
     // ORDER: the directory is locked before write methods are tried in it.
@@ -253,8 +253,10 @@ pub(super) fn open(
         options.core,
         Micros(0),
     );
+
+    // ORDER: the first step of the core may recycle log.
+    core.set_state_retention(StoreError::catch(|| store.retain_from())?);
     if options.is_archived {
-        // ORDER: the first step of the core may recycle log.
         core.retain_log(RetainReason::Archive, Some(Lsn::ZERO));
     }
     if let Some(reason) = &options.store_corruption {

@@ -123,6 +123,25 @@ pub trait StateStore: Send + Sync {
         Ok(None)
     }
 
+    /// Returns the LSN from which the log must be kept, such as the position of the slowest
+    /// consumer. A change feed can then start there on every replica, also after a restart or a
+    /// rebuild. With the default, `None`, only `retain_bytes` of old log are kept.
+    ///
+    /// The replica asks when it opens and after each run of records, so this should be cheap. Derive
+    /// the answer from committed records alone, even if the store [runs ahead](Self::runs_ahead).
+    /// It may move back, but that does not bring recycled log back. During a replay it releases no
+    /// log, so a fuzzy checkpoint may give any answer.
+    ///
+    /// A replica keeps at most `slot_max_bytes`, and leaves `slot_min_free_bytes` of its disk free.
+    /// Beyond that it recycles the oldest log. [`Status::retention`](crate::Status::retention) warns
+    /// beforehand.
+    ///
+    /// # Errors
+    /// An error has the same effect as one of [`apply`](Self::apply).
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        Ok(None)
+    }
+
     /// Returns the size of the latest checkpoint in bytes, if each one writes the whole state again.
     /// The next is then due after about as much log, and the replicas take turns. The default,
     /// `None`, suits a store that writes only what has changed. This must not block.

@@ -47,7 +47,7 @@ pub enum TransferRequest {
     RequestFingerprints,
     /// Returns its latest round of fingerprints.
     Fingerprint,
-    /// Opens a session for a base backup: takes a snapshot and retains the log from there on.
+    /// Opens a session for a base backup: takes a snapshot, and retains the log that goes with it.
     OpenBackup(OpenParams),
     /// Returns files of the snapshot, as many as fit into a response.
     ListFiles {
@@ -72,6 +72,9 @@ pub enum TransferRequest {
     },
     /// Returns the history of a primary, for this stopped replica of another generation.
     History(InstanceId),
+    /// Makes a primary confirm its role, and return an LSN that covers every commit so far. Release
+    /// 0.2 does not know this request.
+    ReadIndex,
 }
 
 /// A response of a replica.
@@ -138,6 +141,8 @@ pub enum TransferResponse {
     },
     /// The history of the primary.
     History(PrimaryHistory),
+    /// Nothing after this LSN was committed when the request arrived.
+    ReadIndex(Lsn),
 }
 
 impl TransferResponse {
@@ -252,7 +257,7 @@ pub struct SessionInfo {
     /// The LSN of the snapshot, from which the new replica replays the log.
     pub state_lsn: Lsn,
     /// Start of the log that is sent: the start of the segment with the last byte before the LSN of
-    /// the state.
+    /// the state, or of an earlier one if the source retains that for readers.
     pub log_start: Lsn,
     /// End of the log that is sent: a block boundary in the source's epoch.
     pub log_end: Lsn,

@@ -182,6 +182,8 @@ impl TransferServer {
                 Ok(grant) => TransferResponse::History(grant.into()),
                 Err(refused) => TransferResponse::retry_later(refused),
             },
+            // It has to wait for other replicas, so the host answers it without this server.
+            TransferRequest::ReadIndex => TransferResponse::refused("no replica runs here"),
             TransferRequest::CorruptRanges => {
                 TransferResponse::CorruptRanges(source.corrupt_ranges())
             }
@@ -360,15 +362,26 @@ impl TransferServer {
 
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
-        let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs, .. } =
-            grant(source, target)?;
-        let from = log_start(at, segment_bytes);
-        if from < start || commit < at {
+        let BackupGrant {
+            epoch,
+            version,
+            coordinator_epoch,
+            commit,
+            log_end,
+            readers_need,
+            epochs,
+            ..
+        } = grant(source, target)?;
+        let replay_from = log_start(at, segment_bytes);
+        if replay_from < start || commit < at {
             return Err(TransferResponse::retry_later(format!(
                 "the log begins at LSN {start} and is committed up to {commit}, so it does not \
                  cover the state at {at}"
             )));
         }
+
+        let retained_from = log_start(readers_need, segment_bytes).max(start);
+        let from = after_corruption(source, retained_from, segment_bytes).min(replay_from);
 
         // Log that is too far behind the end is not retained.
         if source.retain_log(target, Some(from)) > from {
@@ -377,7 +390,7 @@ impl TransferServer {
             )));
         }
 
-        tracing::info!(%target, %at, state_bytes, "started a base backup");
+        tracing::info!(%target, %at, state_bytes, log_start = %from, "started a base backup");
         Ok(SessionInfo {
             session: 0,
             state_lsn: at,
@@ -419,7 +432,17 @@ fn refusal(error: &StoreError, reason: impl std::fmt::Display) -> TransferRespon
     TransferResponse::Refused { retryable, reason: reason.to_string() }
 }
 
-/// Returns [`SessionInfo::log_start`] for a state at `at`.
+/// Returns the first segment from `from` on after which no repair has failed. The replica that is
+/// being rebuilt may have had the only other copy, so waiting for the repair might never end.
+fn after_corruption(source: &dyn TransferSource, from: Lsn, segment_bytes: u64) -> Lsn {
+    let corrupt_end = source.corrupt_ranges().iter().map(|range| range.to).max();
+    let Some(end) = corrupt_end.filter(|end| *end > from) else { return from };
+
+    tracing::warn!(%from, %end, "a base backup leaves out retained log, because it is corrupt");
+    log_start(end, segment_bytes).saturating_add(segment_bytes)
+}
+
+/// Returns the start of the segment with the last byte before `at`.
 fn log_start(at: Lsn, segment_bytes: u64) -> Lsn {
     let segment = at.0.saturating_sub(1).checked_div(segment_bytes).unwrap_or_default();
     Lsn(segment.saturating_mul(segment_bytes))

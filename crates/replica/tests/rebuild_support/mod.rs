@@ -73,6 +73,9 @@ pub struct Primary {
     pub corruption: Option<String>,
     /// Start of the log, as it is reported.
     pub start: Lsn,
+    /// The LSN from which it keeps the log for readers.
+    pub readers_need: Lsn,
+    pub corrupt_ranges: Vec<UnrepairedRange>,
     pub version: ConfigVersion,
 }
 
@@ -103,6 +106,8 @@ impl Primary {
             refuses: None,
             corruption: None,
             start: Lsn::ZERO,
+            readers_need: Lsn(u64::MAX),
+            corrupt_ranges: Vec::new(),
             version: ConfigVersion(5),
         };
         primary.pump();
@@ -188,6 +193,7 @@ impl TransferSource for Primary {
             coordinator_epoch: 1,
             commit: self.log.commit(),
             log_end: self.log.commit(),
+            readers_need: self.readers_need,
             epochs: self.log.epochs().to_vec(),
         })
     }
@@ -203,7 +209,7 @@ impl TransferSource for Primary {
     }
 
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {
-        Vec::new()
+        self.corrupt_ranges.clone()
     }
 
     /// The stores of these tests stand still while they are compared, so they need no mark.

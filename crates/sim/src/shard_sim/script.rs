@@ -37,6 +37,11 @@ impl ShardSim {
         self.violation.as_deref()
     }
 
+    /// Changes `retain_bytes` for the processes that start from now on.
+    pub const fn set_retain_bytes(&mut self, bytes: u64) {
+        self.plan.core.retain_bytes = bytes;
+    }
+
     /// Returns the recorded configuration.
     #[must_use]
     pub fn config(&self) -> &ShardConfig {

@@ -174,6 +174,7 @@ impl<C: ControlPlane> World<C> {
             self.check(node, |checker, _| checker.record_effects(node, &effects));
         }
 
+        self.report_retention(node);
         C::on_applied(self, node);
         self.deliver(node, Input::Applied(to));
         if is_checked

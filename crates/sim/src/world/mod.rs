@@ -24,6 +24,7 @@ mod process;
 mod reads;
 mod rebuild;
 mod repair;
+mod retention;
 mod rows;
 mod run;
 mod scrub;

@@ -110,6 +110,8 @@ pub struct Plan {
     pub quick_restart_per_mille: u32,
     /// Whether the supervisor repairs a corrupt log from another replica.
     pub repairs: bool,
+    /// Whether some records are commands by which the state retains log.
+    pub state_retains_log: bool,
     /// The number of clients of each shard.
     pub clients: usize,
     /// The time between two requests of a client, in microseconds.
@@ -148,6 +150,7 @@ impl Plan {
             faults: Faults::default(),
             quick_restart_per_mille: 500,
             repairs: false,
+            state_retains_log: false,
             clients: 0,
             think_micros: 1_000..10_000,
             rules: Rules::all(),
@@ -244,10 +247,11 @@ impl Plan {
         plan
     }
 
-    /// Lets the seed decide whether the stores run ahead on the primary, and whether they are slow.
+    /// Lets the seed decide whether the stores run ahead on the primary, are slow, and retain log.
     #[cfg(feature = "simulators")]
     pub(crate) fn with_drawn_store(mut self) -> Self {
         self.core.store_runs_ahead = Rng::new(self.seed).fork("engine").chance_per_mille(400);
+        self.state_retains_log = Rng::new(self.seed).fork("retention").chance_per_mille(400);
         self.faults.store_slow = Rng::new(self.seed).fork("slow stores").rate(200, 10..80);
         self.faults.abandon_epoch = Rng::new(self.seed).fork("abandon").rate(150, 20..120);
         self

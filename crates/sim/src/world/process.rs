@@ -105,6 +105,7 @@ impl<C: ControlPlane> World<C> {
         started.process = Some(Process::new(core));
         started.state = NodeState::Up;
         self.check(node, |checker, shadow| checker.check_opened(node, commit, shadow));
+        self.report_retention(node);
         C::on_opened(self, node);
         self.step(node, Input::Tick);
         Ok(())
@@ -143,6 +144,7 @@ impl<C: ControlPlane> World<C> {
         let is_from_deposed = matches!(
             input, Input::Config { coordinator_epoch, .. } if coordinator_epoch < known_epoch
         );
+        let log_start = core.log().start();
         let mut actions = Vec::new();
         core.step(now, input, &mut actions);
         core.check_invariants();
@@ -161,6 +163,7 @@ impl<C: ControlPlane> World<C> {
         }
 
         self.update_shadow(node);
+        self.check_recycling(node, log_start);
 
         // The checker must know a new primary before it examines the commits of the same step.
         for action in &actions {

@@ -21,6 +21,7 @@ impl<C: ControlPlane> World<C> {
     pub fn rebuild_from(&mut self, node: usize, source: usize, is_log_intact: bool) -> bool {
         let Some(core) = self.core(source) else { return false };
         let Ok(grant) = core.grant_backup(instance(node)) else { return false };
+        let readers_need = grant.readers_need;
         let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs, .. } = grant;
         let info = SessionInfo {
             log_start: core.log().start(),
@@ -33,6 +34,8 @@ impl<C: ControlPlane> World<C> {
             epochs,
             ..SessionInfo::default()
         };
+
+        self.check_retained(source, readers_need, "grants a base backup without");
 
         let old = self.nodes[node].read_control();
         let is_stale = |old| !matches!(stale_source(old, &info, self.plan.rules), Ok(None));

@@ -18,6 +18,7 @@ use outrigger_replica::internals::{MemorySlots, Rules};
 use std::sync::Arc;
 
 use super::engine::SimulatedEngine;
+use super::retention::Named;
 use super::rows::{RowStore, Write};
 use crate::effects::{AppliedRecord, WriteEffect, WriteId, WriteStatus};
 
@@ -28,6 +29,9 @@ pub(crate) struct Store {
     unapplied: Vec<Record>,
     /// The digest of each applied record.
     pub(super) records: BTreeMap<Lsn, u64>,
+    /// What it has named at the furthest LSN that it has ever applied. The checker remembers that
+    /// through a crash.
+    pub(super) furthest_named: Named,
     user_state: Option<UserStates>,
     pub(super) engine: Option<SimulatedEngine>,
 }
@@ -102,7 +106,15 @@ impl Store {
     fn new(state: State) -> Self {
         let received_end = state.as_store().applied();
         let records = BTreeMap::new();
-        Self { state, received_end, unapplied: Vec::new(), records, user_state: None, engine: None }
+        Self {
+            state,
+            received_end,
+            unapplied: Vec::new(),
+            records,
+            furthest_named: Named::default(),
+            user_state: None,
+            engine: None,
+        }
     }
 
     /// Returns the state after a crash: the last checkpoint.
@@ -113,6 +125,7 @@ impl Store {
             State::Catalog { slots, rules, .. } => State::open_catalog(slots.clone(), *rules)?,
         });
         store.records.extend(self.records.range(..store.received_end));
+        store.furthest_named = self.furthest_named;
         store.user_state =
             self.user_state.as_ref().map(|states| UserStates::new(&*states.checkpointed));
         let engine = self.engine.as_ref().map(SimulatedEngine::after_crash);

@@ -435,6 +435,7 @@ impl Worker {
 
         let Some(shared) = self.calls.shared() else { return Ok(()) };
         shared.metrics.apply_seconds.record(began.elapsed());
+        shared.set_state_retention(self.store.retain_from()?);
         shared.on_applied(end);
 
         let checkpointed = self.store.checkpointed();

@@ -163,6 +163,8 @@ pub(super) struct Shared {
     pub(super) timer: Arc<Notify>,
     alarm: Alarm,
     pub(super) corruption: CorruptionState,
+    /// The LSN that the store has named last, so that only a change needs the core's lock.
+    state_retention: Mutex<Option<Lsn>>,
     /// Lock on the directory. The apply thread holds it too, because it may outlive the last
     /// handle.
     lock: Mutex<Option<Arc<DirLock>>>,
@@ -207,6 +209,7 @@ impl Shared {
         metrics: ReplicaMetrics,
     ) -> Self {
         let status = Status::from(&state.core);
+        let state_retention = Mutex::new(status.retention.map(|retention| retention.from));
         Self {
             identity,
             metrics,
@@ -232,6 +235,7 @@ impl Shared {
             timer: Arc::default(),
             alarm: Alarm::default(),
             corruption: CorruptionState::default(),
+            state_retention,
             lock: Mutex::new(Some(lock)),
         }
     }
@@ -717,6 +721,7 @@ impl From<&ReplicaCore> for Status {
             flapping: core.flapping(),
             free_bytes: core.free_bytes(),
             store_free_bytes: None,
+            retention: core.retention(),
             paused: core.paused().cloned(),
             switchover_target: core.switchover_target(),
             config: core.config().cloned(),

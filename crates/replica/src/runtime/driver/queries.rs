@@ -56,6 +56,13 @@ impl Shared {
         self.with_state(|state| state.core.set_free_bytes(free_bytes));
     }
 
+    pub(in crate::runtime) fn set_state_retention(self: &Arc<Self>, from: Option<Lsn>) {
+        let before = std::mem::replace(&mut *self.state_retention.lock(), from);
+        if before != from {
+            self.with_state(|state| state.core.set_state_retention(from));
+        }
+    }
+
     pub(in crate::runtime) fn grant_backup(
         self: &Arc<Self>,
         to: InstanceId,
