@@ -47,7 +47,7 @@ pub use outrigger_node::{
 pub use outrigger_node::{GroupCommand, NodeArgs};
 pub use outrigger_replica::{
     AtLimit, CommitOutcome, ControlError, InvalidToken, PendingCommit, ReadLevel, ReadToken,
-    ReplicaError, SyncLevel, VolumeError,
+    ReplicaError, Retention, RetentionLimit, RetentionWarning, SyncLevel, VolumeError,
 };
 pub use outrigger_wal::{ClusterId, Compress};
 

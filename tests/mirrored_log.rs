@@ -16,7 +16,7 @@ use outrigger::replica::{
 };
 use outrigger::store::StoreError;
 use outrigger::tls::Secret;
-use outrigger::wal::{Epoch, InstanceId, Lsn};
+use outrigger::wal::{Epoch, InstanceId, Lsn, RecordFlag};
 use outrigger::{ClusterId, Error, ErrorKind};
 use outrigger_testkit::eventually_async;
 use parking_lot::Mutex;
@@ -189,6 +189,50 @@ async fn a_base_backup_stops_when_its_future_is_dropped() {
 
     let log = eventually_async("the replica opens", async || site.open("a", CLUSTER).await).await;
     assert_eq!(log.store().records(), 2);
+}
+
+#[tokio::test]
+async fn every_replica_has_a_feed_of_the_committed_records() {
+    let site = Site::new();
+    let primary = site.join("a").await;
+    let mirror = site.join("b").await;
+    wait_until_healthy(&mirror).await;
+
+    // In the log of a node, this batch would be the first part of a large record.
+    let batch = primary.append_batch(&[&[1][..], b"payload"]).unwrap();
+    batch.applied().await.unwrap();
+
+    for log in [&primary, &mirror] {
+        let mut feed = log.subscribe(*log.log_range().await.unwrap().start());
+        let (first_end, first) = feed.recv().await.unwrap();
+        assert_eq!((&*first.body, first.flag), (&[1][..], RecordFlag::BatchContinues));
+        assert!(feed.time().is_some());
+
+        let (end, last) = log.subscribe(first_end).recv().await.unwrap();
+        assert_eq!((end, &*last.body), (batch.end(), &b"payload"[..]));
+
+        for lsn in [end.0 - 1, end.0 + (1 << 30)] {
+            let error = log.subscribe(Lsn(lsn)).recv().await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidLsn, "{error}");
+        }
+    }
+
+    let mut feed = mirror.subscribe(batch.end());
+    primary.close().await.unwrap();
+    assert_eq!(feed.recv().await.unwrap_err().kind(), ErrorKind::Stale);
+}
+
+#[tokio::test]
+async fn a_base_backup_does_not_wait_for_a_feed() {
+    let site = Site::new();
+    let (log, _primary) = site.mirror_with_the_only_copy().await;
+    let mut feed = log.subscribe(*log.log_range().await.unwrap().end());
+    assert!(is_pending(feed.recv()));
+
+    log.fetch_base_backup(CommitLoss::Accept).await.unwrap();
+    let log = site.join("a").await;
+    assert_eq!(feed.recv().await.unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(log.subscribe(Lsn::ZERO).recv().await.unwrap().1.body, "record");
 }
 
 /// Starts a base backup that cannot finish yet, because the log has a clone.

@@ -102,7 +102,7 @@ pub enum ErrorKind {
     CatchingUp,
     /// The node has not been ready for a while, so its change feed may be missing commands.
     Stale,
-    /// The commands that a change feed needs next are no longer on this node.
+    /// The changes that a feed needs next are no longer on this replica.
     NotRetained,
     /// The time is over. What has begun may still finish.
     Timeout,
@@ -112,6 +112,8 @@ pub enum ErrorKind {
     Closed,
     /// Too many reads or change feeds are waiting. The request can be repeated after a pause.
     Overloaded,
+    /// A change feed was to start after the end of the committed log, or inside a record.
+    InvalidLsn,
 }
 
 impl Error {

@@ -18,6 +18,7 @@
 
 mod engine;
 mod error;
+mod feed;
 #[cfg(feature = "testing")]
 mod formats;
 mod group;
@@ -39,15 +40,14 @@ mod voter_host;
 
 pub use engine::{Engine, NoCommand, StoreRef};
 pub use error::{Error, ErrorKind};
+pub use feed::ChangeFeed;
 #[cfg(feature = "conformance")]
 pub use group::conformance::{check_engine, check_external, check_on_disk};
 #[cfg(feature = "archive")]
 pub use group::{Backup, Restore, open_backup};
-pub use group::{
-    ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, ReportedCondition, WriteError,
-};
 #[cfg(feature = "clap")]
 pub use group::{GroupCommand, NodeArgs};
+pub use group::{MemberKind, MemberStatus, Node, NodeConfig, ReportedCondition, WriteError};
 pub use handle::{Blocking, PrimaryGuard, StateHandle, WriteOptions, Written};
 pub use host::{CommitLoss, MirroredLog, MirroredLogOptions, Unhealthy};
 #[cfg(feature = "tls")]

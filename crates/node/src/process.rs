@@ -18,6 +18,8 @@ use crate::error::{Error, ErrorKind};
 /// Interval at which [`release`] checks whether a store has no reader left.
 pub(crate) const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
 /// Turns a replica's error into a command's, with advice where there is any.
 pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
     let path = dir.to_owned();
@@ -147,10 +149,10 @@ async fn boxed_blocking_task<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Se
 
 /// Runs `work` as a task, which is aborted if the result is dropped. Work that holds a lock across
 /// a wait needs this, because an embedder may stop polling a future without dropping it.
-pub(crate) fn in_task<T: Send + 'static>(
-    runtime: &Handle,
-    work: impl Future<Output = T> + Send + 'static,
-) -> impl Future<Output = T> {
+pub(crate) fn in_task<F>(runtime: &Handle, work: F) -> impl Future<Output = F::Output> + use<F>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
     let mut task = AbortOnDrop(runtime.spawn(work));
     async move { output_of(task.join().await).await }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use outrigger_node::{CommandEncoding, NodeEntries, OnDiskStateMachine};
 use outrigger_replica::{FingerprintJob, StoreError};
+use outrigger_wal::Lsn;
 use outrigger_wal::internals::disk::create_private;
 use parking_lot::Mutex;
 use rusqlite::{Connection, OpenFlags};
@@ -181,6 +182,12 @@ impl<M: SqliteStateMachine> OnDiskStateMachine for Database<M> {
 
     fn cancel_copies(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
+    }
+
+    /// The pool of readers may be exhausted, and commands wait for this call.
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        let from = self.writer.lock().read(M::retain_from);
+        from.map_err(failed(&self.file, "finding the log to retain"))
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {

@@ -17,6 +17,7 @@ mod rules;
 mod writer;
 
 use outrigger_node::{CommandEncoding, OnDisk};
+use outrigger_wal::Lsn;
 pub use rusqlite;
 use rusqlite::Connection;
 use serde::Serialize;
@@ -66,6 +67,16 @@ pub trait SqliteStateMachine: 'static {
     /// default refuses nothing.
     fn is_refusal(_reply: &Self::Reply) -> bool {
         false
+    }
+
+    /// Returns the LSN from which the log must be kept, as
+    /// [`StateMachine::retain_from`](outrigger_node::StateMachine::retain_from). Default: none. It is
+    /// called after each run of commands, so use a cached statement and an index.
+    ///
+    /// # Errors
+    /// The node fails, unless a migration has yet to run. It then keeps the whole log meanwhile.
+    fn retain_from(_db: &Connection) -> rusqlite::Result<Option<Lsn>> {
+        Ok(None)
     }
 
     /// Prepares each new connection, for example with collations, functions or a cache size. Foreign

@@ -28,6 +28,7 @@ const SETTINGS: &str = "
 // The comments keep these apart from an embedder's statements in the cache, which the authorizer
 // would not see again.
 const BEGIN: &str = "BEGIN IMMEDIATE -- node";
+const BEGIN_READ: &str = "BEGIN -- node";
 const COMMIT: &str = "COMMIT -- node";
 const ROLLBACK: &str = "ROLLBACK -- node";
 const CHANGE_NOTHING: &str = "DELETE FROM outrigger_entries WHERE 0";
@@ -47,6 +48,21 @@ impl Writer {
         let rules = Rules::install(&mut db)?;
         dates::install(&db, &rules)?;
         Ok(Self { db, rules, file })
+    }
+
+    /// Runs an embedder's query between two transactions. Whatever it changes is undone.
+    pub(crate) fn read<T>(
+        &self,
+        query: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> rusqlite::Result<T> {
+        self.execute(BEGIN_READ)?;
+        let found = query(&self.db);
+
+        // An error may have ended the transaction already.
+        if !self.db.is_autocommit() {
+            self.execute(ROLLBACK)?;
+        }
+        found
     }
 
     fn execute(&self, statement: &str) -> rusqlite::Result<()> {

@@ -9,13 +9,15 @@ mod tests;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use outrigger_replica::{Replica, StateStore, StoreError};
-use outrigger_wal::Lsn;
 use outrigger_wal::internals::disk::{DirLock, make_dir};
+use outrigger_wal::{Lsn, Record};
 use serde::{Deserialize, Serialize};
 
 pub use self::store::{EngineStore, StoreRef};
+use crate::feed::as_record;
 use crate::state_machine::{
     CommandCodec, CommandEncoding, CommandFilter, DrivenStore, ReplicatedState, Replies, Seen,
     check_import, copy_files,
@@ -28,7 +30,7 @@ type Open<S> = dyn Fn(&Path) -> Result<S, StoreError> + Send + Sync;
 /// The engine executes transactions on the primary, and logs their redo with
 /// [`PrimaryGuard::append`](crate::PrimaryGuard::append). Mirrors get those bytes in
 /// [`StateStore::apply`]: each append as one record, in order, and only after the store's applied
-/// LSN. Such a node has no commands, so it forwards no writes and has no change feed.
+/// LSN. Such a node has no commands, so it forwards no writes, and its change feed has the records.
 ///
 /// ```
 /// # use outrigger_node::{Engine, Node, NodeConfig};
@@ -87,6 +89,7 @@ pub enum NoCommand {}
 impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
     type Command = NoCommand;
     type Reply = ();
+    type Change = Record;
     type Options = Self;
     type View = S;
     type Store = EngineStore<S>;
@@ -152,7 +155,11 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
         &store.replies
     }
 
-    fn were_skipped(_: &EngineStore<S>, _: &[Lsn]) -> Option<Vec<bool>> {
-        None
+    fn were_skipped(_: &EngineStore<S>, ends: &[Lsn]) -> Option<Vec<bool>> {
+        Some(vec![false; ends.len()])
+    }
+
+    fn change_of(record: &Record) -> Result<(Option<SystemTime>, Record), StoreError> {
+        Ok((None, as_record(record)))
     }
 }

@@ -249,6 +249,10 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
         })))
     }
 
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        self.instance().ok_or(StoreError::Reopening)?.store.retain_from()
+    }
+
     fn runs_ahead(&self) -> bool {
         self.runs_ahead
     }

@@ -39,6 +39,7 @@ pub(crate) struct Ledger {
     leak: Leak,
     state: Mutex<State>,
     checkpointed: Mutex<Lsn>,
+    retained_from: Mutex<Option<Lsn>>,
     /// `verify` waits while this is locked for writing.
     scrub: Arc<RwLock<()>>,
 }
@@ -71,7 +72,14 @@ impl Ledger {
             state.applied = Lsn::ZERO;
         }
         let checkpointed = state.applied.into();
-        Self { file, leak, checkpointed, state: state.into(), scrub: Arc::default() }
+        Self {
+            file,
+            leak,
+            checkpointed,
+            retained_from: Mutex::default(),
+            state: state.into(),
+            scrub: Arc::default(),
+        }
     }
 
     pub(crate) fn execute(
@@ -98,6 +106,10 @@ impl Ledger {
         };
         state.entries.push((commit.end(), xxh3_64(entry.as_ref())));
         Ok(commit)
+    }
+
+    pub(crate) fn retain(&self, from: Lsn) {
+        *self.retained_from.lock() = Some(from);
     }
 
     pub(crate) fn change_without_append(&self) {
@@ -136,6 +148,10 @@ pub(crate) fn hashes(entries: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec
 }
 
 impl StateStore for Ledger {
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        Ok(*self.retained_from.lock())
+    }
+
     fn runs_ahead(&self) -> bool {
         true
     }

@@ -1,11 +1,11 @@
-//! The blocking API of a node and its change feeds, for threads without an async runtime.
+//! The blocking API of a node, for threads without an async runtime.
+
+use std::ops::RangeInclusive;
 
 use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 
-use super::{
-    ChangeFeed, MemberKind, MemberStatus, Node, PrimaryGuard, WriteError, WriteOptions, Written,
-};
+use super::{MemberKind, MemberStatus, Node, PrimaryGuard, WriteError, WriteOptions, Written};
 use crate::error::Error;
 use crate::handle::Blocking;
 use crate::node_core::{Failure, NewGeneration};
@@ -55,6 +55,11 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
     /// As [`Node::changed`].
     pub fn changed(self, seen: Lsn) -> Result<Lsn, Error> {
         self.0.block_on(self.0.changed(seen))
+    }
+
+    /// As [`Node::log_range`].
+    pub fn log_range(self) -> Result<RangeInclusive<Lsn>, Error> {
+        self.0.block_on(self.0.log_range())
     }
 
     /// As [`Node::primary`].
@@ -112,19 +117,5 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
     /// As [`Node::shutdown`].
     pub fn shutdown(self) -> Result<(), Error> {
         self.0.block_on(self.0.clone().shutdown())
-    }
-}
-
-impl<S: ReplicatedState> ChangeFeed<S> {
-    /// Returns the blocking API of this feed, for threads without an async runtime.
-    pub const fn blocking(&mut self) -> Blocking<&mut Self> {
-        Blocking(self)
-    }
-}
-
-impl<S: ReplicatedState> Blocking<&mut ChangeFeed<S>> {
-    /// As [`ChangeFeed::recv`].
-    pub fn recv(&mut self) -> Result<(Lsn, S::Command), Error> {
-        self.0.node.clone().block_on(self.0.recv())
     }
 }

@@ -29,7 +29,6 @@ mod config;
 #[cfg(feature = "conformance")]
 pub(crate) mod conformance;
 mod control;
-mod feed;
 mod local_node;
 mod metrics;
 mod owner;
@@ -41,6 +40,7 @@ mod storage;
 mod tests;
 mod write;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -61,6 +61,7 @@ use self::rpc::write_batch::WriteBatches;
 use self::storage::directory;
 use crate::ErrorKind;
 use crate::error::Error;
+use crate::feed::ChangeFeed;
 use crate::handle::{PrimaryGuard, StateHandle, WriteOptions, Written, no_replica};
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::{TaskThread, blocking_task};
@@ -69,7 +70,6 @@ use crate::state_machine::ReplicatedState;
 pub use self::admin::members::{MemberKind, MemberStatus};
 pub use self::admin::report::ReportedCondition;
 pub use self::config::NodeConfig;
-pub use self::feed::ChangeFeed;
 #[cfg(feature = "archive")]
 pub use self::storage::{
     archive::Restore,
@@ -132,8 +132,7 @@ impl Drop for LastHandle {
 struct Shared<S: ReplicatedState> {
     local: Arc<LocalNode>,
     options: Arc<S::Options>,
-    /// `None` while the node is empty, is being rebuilt, or is closed. A replica is taken out
-    /// before it is closed, so that a feed can tell a closed log from a corrupt one.
+    /// `None` while the node is empty, is being rebuilt, or is closed.
     running: ArcSwapOption<Running<S>>,
     /// Serves the node's port whenever the replica is closed. `None` once the node has withdrawn.
     requests: Mutex<Option<RequestPort>>,
@@ -377,6 +376,18 @@ impl<S: ReplicatedState> Node<S> {
     /// Waits until this node has applied the log past `seen`. Short for [`StateHandle::changed`].
     pub async fn changed(&self, seen: Lsn) -> Result<Lsn, Error> {
         self.handle.changed(seen).await
+    }
+
+    /// Returns a feed of all changes after the LSN `from`. Short for [`StateHandle::subscribe`].
+    #[must_use]
+    pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
+        self.handle.subscribe(from)
+    }
+
+    /// Returns the first and the last LSN from which this node can serve a feed. Short for
+    /// [`StateHandle::log_range`].
+    pub async fn log_range(&self) -> Result<RangeInclusive<Lsn>, Error> {
+        self.handle.log_range().await
     }
 
     /// Waits until this node is the primary. Short for [`StateHandle::primary`].

@@ -7,12 +7,15 @@ use std::time::Duration;
 use outrigger_replica::{ReadLevel, ReadToken, Replica};
 use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{NodeRole, Shared, WriteError, WriteOptions, Written};
-use crate::handle::{BoxFuture, OpenState, Owner, PATIENT_INTERVAL};
+use crate::feed::STALE_PAUSE;
+use crate::handle::{OpenState, Owner, PATIENT_INTERVAL};
+use crate::node_core::Timeouts;
 use crate::overload::Limit;
-use crate::state_machine::ReplicatedState;
+use crate::process::BoxFuture;
+use crate::state_machine::{CommandFilter, ReplicatedState};
 use crate::{Error, ErrorKind};
 
 impl<S: ReplicatedState> Owner<S> for Shared<S> {
@@ -131,8 +134,57 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         })
     }
 
+    fn read_index(&self) -> BoxFuture<'_, Result<Lsn, Error>> {
+        Box::pin(async move {
+            self.check_open()?;
+            let limit = self.local.config.write_timeout;
+            let replica = self.running().map(|running| running.member.replica().clone());
+
+            // The kind of error says that another attempt may succeed, even if this replica is closed.
+            match replica.filter(|replica| replica.serving_epoch().is_some()) {
+                Some(primary) => (primary.read_index(limit).await)
+                    .map_err(|error| Error::caused_by(ErrorKind::Unreachable, error)),
+                None => Ok(self.ask_read_index(Instant::now() + limit).await?.end),
+            }
+        })
+    }
+
+    /// A node also counts as stale if it has not been ready for longer than a failover takes.
+    fn until_stale(&self) -> BoxFuture<'_, String> {
+        let limit = Timeouts::new(self.local.config.takeover).stale;
+        let mut status = self.local.status.subscribe();
+        Box::pin(async move {
+            loop {
+                // The sender lives as long as the node.
+                status.wait_for(|status| !status.readiness.is_ready()).await.ok();
+                let since = Instant::now();
+
+                while timeout(STALE_PAUSE, status.wait_for(|status| status.readiness.is_ready()))
+                    .await
+                    .is_err()
+                {
+                    let status = status.borrow();
+                    return match (status.stale, &status.waiting) {
+                        (Some(staleness), _) => staleness.to_string(),
+                        _ if since.elapsed() < limit => continue,
+                        (None, Some(waiting)) => waiting.to_string(),
+                        (None, None) => status.readiness.to_string(),
+                    };
+                }
+            }
+        })
+    }
+
+    fn command_filter(&self) -> Option<Arc<CommandFilter>> {
+        Some(Arc::clone(&self.local.command_filter))
+    }
+
     fn reads(&self) -> &Arc<Limit> {
         &self.local.reads
+    }
+
+    fn feeds(&self) -> &Arc<Limit> {
+        &self.local.feeds
     }
 
     fn timeout(&self) -> Duration {

@@ -1,13 +1,15 @@
 //! Blocking variants of the async API, for threads without an async runtime.
 
+use std::ops::RangeInclusive;
+
 use outrigger_replica::{ReadLevel, StateStore};
 use outrigger_wal::Lsn;
 
 use super::{PrimaryGuard, StateHandle, WriteOptions, Written};
-use crate::{Engine, Error, ReplicatedState, WriteError};
+use crate::{ChangeFeed, Engine, Error, ReplicatedState, WriteError};
 
 /// A view of a [`Node`](crate::Node), a [`StateHandle`], a [`PrimaryGuard`] or a
-/// [`ChangeFeed`](crate::ChangeFeed) whose methods block the thread.
+/// [`ChangeFeed`] whose methods block the thread.
 /// They have the names, the results and the errors of the async ones.
 ///
 /// ```
@@ -58,6 +60,11 @@ impl<S: ReplicatedState> Blocking<&StateHandle<S>> {
         self.0.block_on(self.0.changed(seen))
     }
 
+    /// As [`StateHandle::log_range`].
+    pub fn log_range(self) -> Result<RangeInclusive<Lsn>, Error> {
+        self.0.block_on(self.0.log_range())
+    }
+
     /// As [`StateHandle::primary`].
     pub fn primary(self) -> Result<PrimaryGuard<S>, Error> {
         self.0.block_on(self.0.primary())
@@ -96,5 +103,19 @@ impl<S: StateStore + 'static> Blocking<&PrimaryGuard<Engine<S>>> {
     /// As [`PrimaryGuard::confirm_read`].
     pub fn confirm_read(self) -> Result<(), Error> {
         self.0.handle.block_on(self.0.confirm_read())
+    }
+}
+
+impl<S: ReplicatedState> ChangeFeed<S> {
+    /// Returns the blocking API of this feed, for threads without an async runtime.
+    pub const fn blocking(&mut self) -> Blocking<&mut Self> {
+        Blocking(self)
+    }
+}
+
+impl<S: ReplicatedState> Blocking<&mut ChangeFeed<S>> {
+    /// As [`ChangeFeed::recv`].
+    pub fn recv(&mut self) -> Result<(Lsn, S::Change), Error> {
+        self.0.runtime().clone().block_on(self.0.recv())
     }
 }

@@ -11,9 +11,10 @@ use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use super::{BoxFuture, OpenState, Owner, StateHandle, WriteOptions, Written, write_with_retries};
-use crate::overload::{Limit, MAX_PENDING_BYTES, MAX_PENDING_READS, MAX_PENDING_WRITES};
-use crate::process::TaskThread;
+use super::{OpenState, Owner, StateHandle, WriteOptions, Written, write_with_retries};
+use crate::feed::single_replica;
+use crate::overload::{Limit, MAX_FEEDS, MAX_PENDING_BYTES, MAX_PENDING_READS, MAX_PENDING_WRITES};
+use crate::process::{BoxFuture, TaskThread};
 use crate::state_machine::write::{MAX_MESSAGE_BYTES, Origin, Wait, Write, admit_command, append};
 use crate::{Error, ErrorKind, ReplicatedState, WriteError};
 
@@ -23,6 +24,7 @@ struct FixedReplica<S: ReplicatedState> {
     state: Arc<OpenState<S>>,
     writes: Arc<Limit>,
     reads: Arc<Limit>,
+    feeds: Arc<Limit>,
     timers: TaskThread,
 }
 
@@ -34,8 +36,9 @@ impl<S: ReplicatedState> StateHandle<S> {
         let timers = TaskThread::start("timers")?;
         let writes = Limit::new(MAX_PENDING_WRITES, MAX_PENDING_BYTES, timers.handle().clone());
         let reads = Limit::of_count(MAX_PENDING_READS, timers.handle().clone());
+        let feeds = Limit::of_count(MAX_FEEDS, timers.handle().clone());
 
-        let owner = FixedReplica { state, writes, reads, timers };
+        let owner = FixedReplica { state, writes, reads, feeds, timers };
         owner.timers.spawn(Box::pin(note_catch_up(Arc::clone(&owner.state))));
         Ok(Self::new(Arc::new(owner), Arc::new(())))
     }
@@ -129,8 +132,20 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
         Box::pin(<dyn Owner<S>>::applied(self, deadline))
     }
 
+    fn read_index(&self) -> BoxFuture<'_, Result<Lsn, Error>> {
+        Box::pin(single_replica::read_index(&self.state.replica))
+    }
+
+    fn until_stale(&self) -> BoxFuture<'_, String> {
+        Box::pin(single_replica::until_stale(&self.state.replica))
+    }
+
     fn reads(&self) -> &Arc<Limit> {
         &self.reads
+    }
+
+    fn feeds(&self) -> &Arc<Limit> {
+        &self.feeds
     }
 
     fn timeout(&self) -> Duration {

@@ -7,6 +7,7 @@
 
 mod blocking;
 mod client_sessions;
+mod feed;
 mod fixed_replica;
 mod primary_guard;
 mod reads;
@@ -15,7 +16,6 @@ mod retries;
 mod write_options;
 
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,15 +30,15 @@ pub use self::primary_guard::PrimaryGuard;
 pub(crate) use self::retries::write_with_retries;
 pub use self::write_options::{WriteOptions, Written};
 use crate::overload::Limit;
+use crate::process::BoxFuture;
+use crate::state_machine::CommandFilter;
 use crate::state_machine::appender::CommandAppender;
 use crate::{Error, ErrorKind, ReplicatedState, WriteError};
 
 /// Pause between two attempts of a wait that has no time limit.
 pub(crate) const PATIENT_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// The replicated state in this process, for reads and transactions.
+/// The replicated state in this process, for reads, change feeds and transactions.
 ///
 /// [`Node::handle`](crate::Node::handle) returns one, and so does `ClusterInstance::handle` in the
 /// crate `outrigger-cluster`. A server that is written against this type runs unchanged in a group
@@ -151,7 +151,20 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
     /// Returns an LSN that is committed, and not long ago.
     fn committed(&self, deadline: Instant) -> BoxFuture<'_, Result<Lsn, Error>>;
 
+    /// As [`FeedSource::read_index`](crate::feed::FeedSource::read_index).
+    fn read_index(&self) -> BoxFuture<'_, Result<Lsn, Error>>;
+
+    /// As [`FeedSource::until_stale`](crate::feed::FeedSource::until_stale).
+    fn until_stale(&self) -> BoxFuture<'_, String>;
+
+    /// Returns the commands that were skipped, if this owner can skip any.
+    fn command_filter(&self) -> Option<Arc<CommandFilter>> {
+        None
+    }
+
     fn reads(&self) -> &Arc<Limit>;
+
+    fn feeds(&self) -> &Arc<Limit>;
 
     fn timeout(&self) -> Duration;
 

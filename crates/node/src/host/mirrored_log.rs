@@ -4,6 +4,7 @@
 //! [`ReplicaHost`], and decides only one thing itself: whether a base backup may replace the files.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,13 +24,16 @@ use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId, WriteMethod};
 use tokio::sync::oneshot;
 
+use super::mirrored_feed::MirroredFeeds;
 use super::ownership;
 use super::rebuild::{OpenStore, RebuildOptions};
 use super::replica_dir::read_identity;
 use super::{ReplicaDir, ReplicaHost, ReplicaParts, Unhealthy};
+use crate::Engine;
 use crate::error::{Error, ErrorKind};
+use crate::feed::{self, ChangeFeed};
 use crate::identity::{Certificates, ProcessKind, TlsConfig, check_tls};
-use crate::process::{blocking_task, build_runtime, random, release, spawn_thread};
+use crate::process::{TaskThread, blocking_task, build_runtime, random, release, spawn_thread};
 use crate::settings::ReplicaSettings;
 
 /// The options of one replica of a [`MirroredLog`].
@@ -161,7 +165,8 @@ pub struct MirroredLog<S> {
 
 /// What the clones of a [`MirroredLog`] share besides the store.
 struct Shared {
-    host: ReplicaHost,
+    host: Arc<ReplicaHost>,
+    feeds: Arc<MirroredFeeds>,
     certificates: Certificates,
     open_store: OpenStore,
     /// The result of closing the host, which happens only once.
@@ -238,8 +243,11 @@ impl<S: StateStore + 'static> MirroredLog<S> {
                 connections: None,
             };
 
+            let timers = TaskThread::start("timers")?;
+            let host = Arc::new(locked.open(parts)?);
             let shared = Shared {
-                host: locked.open(parts)?,
+                feeds: Arc::new(MirroredFeeds::new(Arc::clone(&host), timers)),
+                host,
                 certificates,
                 open_store: open_copy,
                 closed: OnceLock::new(),
@@ -311,6 +319,26 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// Dropping the future only ends the wait.
     pub async fn readable(&self, level: ReadLevel, timeout: Duration) -> Result<Lsn, ReplicaError> {
         self.shared.host.replica().readable(level, timeout).await
+    }
+
+    /// Returns a feed of the committed records after the LSN `from`, as
+    /// [`StateHandle::subscribe`](crate::StateHandle::subscribe) does for an engine. All records of a
+    /// batch but the last have the flag [`BatchContinues`](outrigger_wal::RecordFlag::BatchContinues).
+    ///
+    /// The feed keeps the replica open, but a base backup does not wait for it. Once the replica is
+    /// closed, the feed fails with [`ErrorKind::Closed`]: subscribe again after opening it.
+    #[must_use]
+    pub fn subscribe(&self, from: Lsn) -> ChangeFeed<Engine<S>> {
+        ChangeFeed::new(Arc::clone(&self.shared.feeds) as _, from)
+    }
+
+    /// Returns the first and the last LSN from which this replica can serve a feed now. The last is
+    /// its applied LSN, so call [`readable`](Self::readable) first if that must not be stale.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Closed`] if the replica is closed.
+    pub async fn log_range(&self) -> Result<RangeInclusive<Lsn>, Error> {
+        feed::log_range(self.shared.feeds.log()).await
     }
 
     /// Returns the role, the positions and the faults of the replica.

@@ -10,6 +10,7 @@ mod backup_service;
 pub(crate) mod data_dir;
 pub(crate) mod disk_probe;
 pub(crate) mod generation;
+mod mirrored_feed;
 mod mirrored_log;
 pub(crate) mod ownership;
 pub(crate) mod rebuild;

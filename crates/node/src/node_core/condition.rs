@@ -4,7 +4,7 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use outrigger_replica::StoreFault;
+use outrigger_replica::{RetentionWarning, StoreFault};
 
 use super::conditions::{
     ArchiveFault, NotCompared, PendingMigration, Staleness, StateMismatch, Waiting,
@@ -50,11 +50,13 @@ pub enum Condition {
     PendingMigration(PendingMigration),
     /// The latest comparison could not check the state.
     NotCompared(NotCompared),
+    /// The log that the state retains is close to its limit, or beyond it.
+    Retention(RetentionWarning),
 }
 
 impl Condition {
     /// Every value of [`Self::kind`].
-    pub(crate) const KINDS: [&str; 15] = [
+    pub(crate) const KINDS: [&str; 16] = [
         "failed",
         "paused",
         "store_fault",
@@ -70,6 +72,7 @@ impl Condition {
         "copy",
         "pending_migration",
         "not_compared",
+        "retention",
     ];
 
     /// Returns the name of the variant in snake case, as metrics and JSON have it.
@@ -91,6 +94,7 @@ impl Condition {
             Self::Copy(_) => 12,
             Self::PendingMigration(_) => 13,
             Self::NotCompared(_) => 14,
+            Self::Retention(_) => 15,
         }]
     }
 
@@ -145,6 +149,7 @@ impl Display for Condition {
             Self::Copy(progress) => progress.fmt(f),
             Self::PendingMigration(pending) => pending.fmt(f),
             Self::NotCompared(reason) => reason.fmt(f),
+            Self::Retention(warning) => warning.fmt(f),
         }
     }
 }
@@ -166,6 +171,7 @@ impl NodeStatus {
         conditions.extend(self.state_mismatch.map(Condition::StateMismatch));
         conditions.extend(self.migration_failure.clone().map(Condition::MigrationFailure));
         conditions.extend(stale.map(Condition::Stale));
+        conditions.extend(self.retention.map(Condition::Retention));
         conditions.extend(self.archive_fault.clone().map(Condition::ArchiveFault));
         conditions.extend(self.certificate_fault.clone().map(Condition::CertificateFault));
         conditions.extend(self.address_conflict.clone().map(Condition::AddressConflict));

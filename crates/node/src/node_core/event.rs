@@ -10,7 +10,7 @@ use outrigger_replica::internals::voters::{
     self, Acceptor, MemberKind, ReplicaPosition, VoterRequest,
 };
 use outrigger_replica::internals::{HostFault, ServingBlocker, StoreLoad};
-use outrigger_replica::{BaseBackupNeed, FailureCause, Role, StoreFault};
+use outrigger_replica::{BaseBackupNeed, FailureCause, RetentionWarning, Role, StoreFault};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
@@ -279,6 +279,7 @@ pub struct ReplicaView {
     pub rebuild_need: Option<RebuildNeed>,
     pub paused: Option<Error>,
     pub store_fault: Option<StoreFault>,
+    pub retention: Option<RetentionWarning>,
     pub serving_blocker: Option<ServingBlocker>,
     /// For how long the disk probe is overdue.
     pub probe_delay: Duration,

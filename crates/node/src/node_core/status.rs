@@ -10,7 +10,7 @@ use std::time::Duration;
 use outrigger_net::ShardConfig;
 use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_replica::internals::voters::{Acceptor, RegisterValue};
-use outrigger_replica::{Role, StoreError, StoreFault};
+use outrigger_replica::{RetentionWarning, Role, StoreError, StoreFault};
 use outrigger_wal::{ClusterId, Lsn};
 use serde::{Deserialize, Serialize};
 
@@ -115,6 +115,9 @@ pub struct NodeStatus {
     pub archive_fault: Option<ArchiveFault>,
     /// Why the node cannot reload its certificate files. It goes on with the previous ones.
     pub certificate_fault: Option<String>,
+    /// Set if the log that the state [retains](crate::StateMachine::retain_from) has reached three
+    /// quarters of its limit on this node.
+    pub retention: Option<RetentionWarning>,
 }
 
 /// The build and the versions of the program that embeds a node.
@@ -264,6 +267,7 @@ impl NodeCore {
                 .filter(|_| self.holds_data())
                 .and_then(|replica| replica.archive_fault.clone()),
             certificate_fault: replica.and_then(|replica| replica.certificate_fault.clone()),
+            retention: replica.filter(|_| self.holds_data()).and_then(|replica| replica.retention),
         };
 
         status.readiness = self.readiness(&status);

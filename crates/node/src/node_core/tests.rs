@@ -101,6 +101,7 @@ impl Member {
             asked_ago: Duration::ZERO,
             is_store_busy: false,
             time_ahead: Duration::ZERO,
+            retention: None,
             state_hash: None,
             differs_at: None,
             schema: None,

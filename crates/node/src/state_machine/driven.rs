@@ -116,6 +116,10 @@ impl StateStore for CommandStore {
         self.store.fingerprint()
     }
 
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        self.store.retain_from()
+    }
+
     fn is_busy(&self) -> bool {
         self.large_command.is_running() || self.store.is_busy()
     }

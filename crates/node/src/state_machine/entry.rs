@@ -3,7 +3,7 @@
 //!
 //! The record of a migration has a first byte of its own, and then a [`MigrationRecord`].
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use ciborium::Value;
 use outrigger_net::CodecError;
@@ -144,6 +144,15 @@ pub(crate) fn decode<C, R>(
     let (head, command) =
         postcard::take_from_bytes(body).map_err(|error| unreadable(error.into()))?;
     Ok((head, catch_panic(record, || codec.command.decode_logged(command))?.map_err(unreadable)?))
+}
+
+/// Returns the command of a record, and when the primary wrote it.
+pub(crate) fn timed_command<C, R>(
+    codec: &CommandCodec<C, R>,
+    record: &Record,
+) -> Result<(Option<SystemTime>, C), StoreError> {
+    let (head, command) = decode(codec, record)?;
+    Ok((SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(head.stamp.micros)), command))
 }
 
 /// Encodes the reply of a named write. The bytes are empty if the encoding would alter the

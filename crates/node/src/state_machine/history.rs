@@ -26,7 +26,7 @@ use super::replies::WriteReply;
 use crate::sessions::{SessionLimits, Sessions};
 
 const SESSION_LIMITS: SessionLimits = SessionLimits { writes_per_client: 256, clients: 4096 };
-/// Number of skipped records that are remembered.
+/// Number of skipped records that are remembered, unless the state retains the log with more.
 pub(super) const MAX_SKIPPED: usize = 1 << 16;
 
 const TIME_KEY: &[u8] = &[0, 4];
@@ -54,6 +54,9 @@ pub(super) struct History {
     /// The ends that have left `skipped`, and whose entries a store on disk must remove.
     #[serde(skip)]
     forgotten: Vec<u64>,
+    /// The LSN from which the state retains the log. A feed needs all of `skipped` after it.
+    #[serde(skip)]
+    pub(super) retained_from: Option<Lsn>,
 }
 
 impl History {
@@ -81,12 +84,7 @@ impl History {
             WriteReply::of_repeated(&codec.reply, &self.sessions, head.name, record.lsn)
         {
             self.skipped.insert(record.end.0);
-            if self.skipped.len() > MAX_SKIPPED
-                && let Some(oldest) = self.skipped.pop_first()
-                && oldest <= self.stored_until
-            {
-                self.forgotten.push(oldest);
-            }
+            self.forget_oldest_skips();
             return Ok((head, reply));
         }
 
@@ -96,6 +94,19 @@ impl History {
             self.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
         }
         Ok((head, WriteReply::Reply(reply)))
+    }
+
+    fn forget_oldest_skips(&mut self) {
+        // Nothing is known before the first entry that remains, so the second one decides.
+        while self.skipped.len() > MAX_SKIPPED
+            && let Some(&second) = self.skipped.iter().nth(1)
+            && self.retained_from.is_none_or(|from| second <= from.0)
+            && let Some(oldest) = self.skipped.pop_first()
+        {
+            if oldest <= self.stored_until {
+                self.forgotten.push(oldest);
+            }
+        }
     }
 
     /// Moves the time on to that of a record, and returns the context in which it is applied.
@@ -118,8 +129,13 @@ impl History {
 
     /// Returns whether the applied record that ends here was skipped; `None` if that is forgotten.
     pub(super) fn was_skipped(&self, end: Lsn) -> Option<bool> {
-        let is_known = self.skipped.len() < MAX_SKIPPED || self.skipped.first() <= Some(&end.0);
-        is_known.then(|| self.skipped.contains(&end.0))
+        (end >= self.skips_known_from()).then(|| self.skipped.contains(&end.0))
+    }
+
+    /// Returns the end of the first record of which it is known whether it was skipped, or zero.
+    pub(super) fn skips_known_from(&self) -> Lsn {
+        let oldest = self.skipped.first().filter(|_| self.skipped.len() >= MAX_SKIPPED);
+        Lsn(oldest.copied().unwrap_or_default())
     }
 
     /// Returns the end of the latest record that was skipped, or zero.

@@ -89,3 +89,23 @@ fn a_skipped_record_that_is_forgotten_never_counts_as_applied() {
         assert_eq!([2, 3].map(|end| history.was_skipped(Lsn(end))), [None, Some(true)]);
     }
 }
+
+#[test]
+fn skipped_records_are_remembered_for_as_long_as_the_state_retains_their_log() {
+    let head = Head { reply: super::ReplyId::default(), name: NAME, stamp: Stamp::default() };
+    let codec = super::CommandCodec::new(super::CommandEncoding::Postcard);
+    let body = entry::encode(codec.encoding, &head, &[]).unwrap();
+    let mut history = History::default();
+    let mut repeat = |ends: std::ops::Range<u64>, retained_from| {
+        history.retained_from = retained_from;
+        for end in ends {
+            let record = record(end, body.clone());
+            history.apply(&codec, &record, &ReplayEnd::default(), |()| Ok(())).unwrap();
+        }
+        history.skips_known_from()
+    };
+
+    let end = MAX_SKIPPED as u64 + 100;
+    assert_eq!(repeat(1..end, Some(Lsn(10))), Lsn(10));
+    assert_eq!(repeat(end..end + 1, None), Lsn(101));
+}

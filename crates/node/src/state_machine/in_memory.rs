@@ -369,6 +369,10 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
         Ok(Some(job_of(hashing)))
     }
 
+    fn retain_from(_: &MachineStore<S>, value: &Current<S>) -> Option<Lsn> {
+        value.machine.read().retain_from()
+    }
+
     fn share(&self) -> Result<Option<Snapshot>, StoreError> {
         self.file.share()
     }

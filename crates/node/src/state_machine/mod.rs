@@ -51,10 +51,11 @@ pub(crate) mod write;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use outrigger_replica::{PendingCommit, Replica, StateStore, StoreError};
-use outrigger_wal::Lsn;
 use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::{Lsn, Record};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -138,6 +139,20 @@ pub trait StateMachine:
 
     /// Applies a command. If it panics, the replica fails, and its status names the LSN.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// Returns the LSN from which the log must be kept, such as the position of the slowest
+    /// consumer. A [feed](crate::StateHandle::subscribe) can then start there on every replica, also
+    /// after a restart or a rebuild. With the default, `None`, only `retain_bytes` of log are kept.
+    ///
+    /// It is called after each run of commands, so it should be cheap. It may move back, but that
+    /// does not bring recycled log back.
+    ///
+    /// A replica keeps at most `slot_max_bytes`, and leaves `slot_min_free_bytes` of its disk free.
+    /// Beyond that it recycles the oldest log.
+    /// [`Condition::Retention`](crate::Condition::Retention) warns beforehand.
+    fn retain_from(&self) -> Option<Lsn> {
+        None
+    }
 }
 
 /// A state that a node replicates: a [`StateMachine`], an [`OnDiskStateMachine`] as [`OnDisk`], an
@@ -148,6 +163,8 @@ pub trait ReplicatedState: 'static {
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+    /// What a [`ChangeFeed`](crate::ChangeFeed) delivers: a command, or the [`Record`] of an engine.
+    type Change: Send + 'static;
     /// What the state is opened with: [`OnDiskStateMachine::Options`], the application's own value,
     /// the `Engine`, or `()`.
     type Options: Send + Sync + 'static;
@@ -275,6 +292,10 @@ pub trait ReplicatedState: 'static {
     /// forgotten.
     #[doc(hidden)]
     fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>>;
+
+    /// Decodes a whole record for a feed, with its time if it has one.
+    #[doc(hidden)]
+    fn change_of(record: &Record) -> Result<(Option<SystemTime>, Self::Change), StoreError>;
 }
 
 /// What a reader has to wait for before it may reveal what it has seen.
@@ -291,6 +312,7 @@ pub enum Seen {
 impl<S: StateMachine> ReplicatedState for S {
     type Command = S::Command;
     type Reply = S::Reply;
+    type Change = S::Command;
     type Options = ();
     type View = S;
     type Store = MachineStore<S>;
@@ -335,11 +357,16 @@ impl<S: StateMachine> ReplicatedState for S {
     fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>> {
         store.were_skipped(ends)
     }
+
+    fn change_of(record: &Record) -> Result<(Option<SystemTime>, S::Command), StoreError> {
+        entry::timed_command(&Self::CODEC, record)
+    }
 }
 
 impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type Command = M::Command;
     type Reply = M::Reply;
+    type Change = M::Command;
     type Options = M::Options;
     type View = M;
     type Store = OnDiskStore<M>;
@@ -387,5 +414,9 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
 
     fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>> {
         store.were_skipped(ends)
+    }
+
+    fn change_of(record: &Record) -> Result<(Option<SystemTime>, M::Command), StoreError> {
+        entry::timed_command(&Self::CODEC, record)
     }
 }

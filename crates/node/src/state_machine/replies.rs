@@ -23,6 +23,7 @@ pub struct Replies<R> {
     waiting: Arc<Mutex<Waiting<R>>>,
     latest_micros: AtomicU64,
     latest_skipped: AtomicU64,
+    skips_known_from: AtomicU64,
 }
 
 struct Waiting<R> {
@@ -89,7 +90,13 @@ impl<R> Replies<R> {
             cause: format!("cannot draw a random number: {error}"),
         })?;
         let waiting = Arc::new(Mutex::new(Waiting { last_number: 0, replies: HashMap::default() }));
-        Ok(Self { origin, waiting, latest_micros: 0.into(), latest_skipped: u64::MAX.into() })
+        Ok(Self {
+            origin,
+            waiting,
+            latest_micros: 0.into(),
+            latest_skipped: 0.into(),
+            skips_known_from: 0.into(),
+        })
     }
 
     /// Keeps a place for the reply of a write. `forwarded` is the id that another node has given it.
@@ -144,9 +151,15 @@ impl<R> Replies<R> {
         Lsn(self.latest_skipped.load(Ordering::Acquire))
     }
 
-    /// A store calls this before the records of `history` count as applied.
+    /// As [`History::skips_known_from`], without waiting for `apply`.
+    pub(crate) fn skips_known_from(&self) -> Lsn {
+        Lsn(self.skips_known_from.load(Ordering::Acquire))
+    }
+
+    /// A store calls this when it opens, and before the records of `history` count as applied.
     pub(super) fn note_skipped(&self, history: &History) {
         self.latest_skipped.store(history.latest_skipped().0, Ordering::Release);
+        self.skips_known_from.store(history.skips_known_from().0, Ordering::Release);
     }
 
     /// Gives a reply to the caller that waits for it, if it is a caller of this store.

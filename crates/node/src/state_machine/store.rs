@@ -52,6 +52,9 @@ pub trait MachineKind: Send + Sync + Sized + 'static {
     /// As [`StateStore::fingerprint`].
     fn fingerprint(store: &SnapshotStore<Self>) -> Result<Option<FingerprintJob>, StoreError>;
 
+    /// As [`StateStore::retain_from`].
+    fn retain_from(store: &SnapshotStore<Self>, value: &Self::Value) -> Option<Lsn>;
+
     /// Returns the snapshot under names that outlive its replacement; `None` if there is no intact
     /// snapshot.
     fn share(&self) -> Result<Option<Snapshot>, StoreError>;
@@ -150,6 +153,9 @@ impl<K: MachineKind> SnapshotStore<K> {
         history.check_encoding(K::CODEC.encoding)?;
         layouts.record()?;
 
+        let replies = Replies::new()?;
+        replies.note_skipped(&history);
+
         let progress = Progress { history, applied: saved.at };
         let latest = Latest::default();
         latest.set(saved);
@@ -163,7 +169,7 @@ impl<K: MachineKind> SnapshotStore<K> {
             saving: Mutex::default(),
             replay_end: ReplayEnd::default(),
             maintenance: MaintenanceTracker::default(),
-            replies: Replies::new()?,
+            replies,
             lock: None,
         })
     }
@@ -280,6 +286,15 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
         let is_rotten = matches!(verified, Err(StoreError::Corrupt { .. }));
         self.latest.is_rotten.store(is_rotten, Ordering::Release);
         verified
+    }
+
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        let mut live = self.live.write();
+        self.failure.check()?;
+
+        let from = K::retain_from(self, &live.value);
+        live.progress.history.retained_from = from;
+        Ok(from)
     }
 
     fn rewritten_bytes(&self) -> Option<u64> {

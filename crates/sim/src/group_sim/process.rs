@@ -376,6 +376,7 @@ impl GroupSim {
             asked_ago: self.now.since(process.asked_at),
             is_store_busy: self.is_store_busy(node),
             time_ahead: Duration::ZERO,
+            retention: None,
             state_hash,
             differs_at,
             schema: self.schema_of(node),

@@ -5,6 +5,7 @@ mod imports;
 mod migrations;
 mod refusals;
 mod restarts;
+mod retention;
 
 use std::path::Path;
 use std::time::Duration;

@@ -125,6 +125,7 @@ impl Member {
             rebuild_need: status.needs_base_backup.map(RebuildNeed::from),
             paused: paused.map(|fault| Error::caused_by(ErrorKind::System, fault)),
             store_fault: status.store_fault,
+            retention: status.retention.and_then(|retention| retention.warning),
             serving_blocker: status.serving_blocker,
             probe_delay: self.host.probe_delay(),
             asked_ago: self.local.asked_at.lock().elapsed(),

@@ -268,7 +268,9 @@ async fn a_feed_that_starts_inside_a_command_delivers_it_unless_its_start_is_rec
     let large = command(9 << 20);
     let (end, ..) = node.write(large.clone()).await.unwrap();
     node.write(SMALL).await.unwrap();
-    let inside = Lsn(end - 1);
+
+    // `changed` may return the boundary between two blocks with its parts.
+    let inside = replica(&node).block_start_before(Lsn(end - 1));
     assert!(node.subscribe(inside).recv().await.unwrap() == (Lsn(end), large));
 
     replica(&node).retain_log(reason, Some(inside));
@@ -277,6 +279,7 @@ async fn a_feed_that_starts_inside_a_command_delivers_it_unless_its_start_is_rec
         node.take_snapshot().await.unwrap();
     }
     assert_eq!(node.subscribe(inside).recv().await.unwrap_err().kind(), ErrorKind::NotRetained);
+    assert_eq!(*node.log_range().await.unwrap().start(), Lsn(end));
     assert!(node.subscribe(Lsn(end)).recv().await.unwrap().1 == SMALL);
 }
 

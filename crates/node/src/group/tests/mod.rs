@@ -13,6 +13,7 @@ mod distance;
 mod encoding;
 mod external;
 mod failing_commands;
+mod feed;
 mod footprint;
 mod healing;
 mod health;
@@ -32,6 +33,7 @@ mod rebuild;
 mod redo;
 mod reference;
 mod reordering;
+mod retention;
 #[cfg(feature = "tls")]
 mod secret;
 mod state;

@@ -4,11 +4,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::SystemTime;
 
 use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::eventually_async;
-use outrigger_wal::Lsn;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -132,6 +133,7 @@ static AT_GATE: Notify = Notify::const_new();
 impl ReplicatedState for Gated {
     type Command = Command;
     type Reply = u64;
+    type Change = Command;
     type Options = ();
     type View = Accounts;
     type Store = OnDiskStore<Accounts>;
@@ -171,6 +173,10 @@ impl ReplicatedState for Gated {
 
     fn were_skipped(_: &Self::Store, _: &[Lsn]) -> Option<Vec<bool>> {
         None
+    }
+
+    fn change_of(record: &Record) -> Result<(Option<SystemTime>, Command), StoreError> {
+        OnDisk::<Accounts>::change_of(record)
     }
 
     fn replies(store: &Self::Store) -> &Replies<u64> {

@@ -288,9 +288,6 @@ async fn an_engine_is_refused_what_only_commands_have() {
     let open = |config| Node::<Engine<Ledger>>::open_with(config, Ledger::engine(Leak::Nowhere));
     let refusal = open(config(&group, 0).with_sync_level(SyncLevel::Applied)).await.unwrap_err();
     assert_eq!(refusal.kind(), ErrorKind::Config);
-
-    let node = open(config(&group, 0)).await.unwrap();
-    assert_eq!(node.subscribe(Lsn::ZERO).recv().await.unwrap_err().kind(), ErrorKind::Refused);
 }
 
 #[tokio::test]

@@ -22,6 +22,7 @@ use std::marker::PhantomData;
 use std::path::Path;
 
 use outrigger_replica::{FingerprintJob, StoreError};
+use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -96,9 +97,10 @@ use super::CommandEncoding;
 /// ```
 ///
 /// # Threads
-/// The methods run on threads that may block. `apply`, `capture` and `fingerprint` never overlap
-/// with each other, but readers, `save` and `verify` run beside them, so the value does its own
-/// locking. `restore` and `reset` overlap with no other method, and with no read through the node.
+/// The methods run on threads that may block. `apply`, `capture`, `fingerprint` and `retain_from`
+/// never overlap with each other, but readers, `save` and `verify` run beside them, so the value
+/// does its own locking. `restore` and `reset` overlap with no other method, and with no read
+/// through the node.
 ///
 /// # Errors
 /// [`StoreError::other`] takes any error, and [`StoreError::io`] also recognizes a full disk and a
@@ -197,6 +199,12 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     /// Commands wait for this call but not for the job, so only capture the data here.
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
         Ok(None)
+    }
+
+    /// Returns the LSN from which the log must be kept, as
+    /// [`StateMachine::retain_from`](super::StateMachine::retain_from). Default: none.
+    fn retain_from(&self) -> Option<Lsn> {
+        None
     }
 
     /// Converts the snapshot that an earlier release of your program wrote, if its state was a

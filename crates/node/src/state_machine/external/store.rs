@@ -7,6 +7,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use outrigger_replica::internals::layout::{SNAPSHOT_TAKEN, STORE, VALUE_OWNED};
 use outrigger_replica::{FingerprintJob, Replica, Snapshot, StoreError};
@@ -45,6 +46,7 @@ pub enum Attachment {
 impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     type Command = M::Command;
     type Reply = M::Reply;
+    type Change = M::Command;
     type Options = M;
     type View = M;
     type Store = ExternalStore<M>;
@@ -103,6 +105,10 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
 
     fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>> {
         store.were_skipped(ends)
+    }
+
+    fn change_of(record: &Record) -> Result<(Option<SystemTime>, M::Command), StoreError> {
+        entry::timed_command(&Self::CODEC, record)
     }
 }
 
@@ -343,6 +349,13 @@ impl<M: ExternalStateMachine> MachineKind for Borrowed<M> {
         match live.value {
             Attachment::Detached(_) => Ok(None),
             _ => store.maintenance.run(|| store.kind.machine.fingerprint()),
+        }
+    }
+
+    fn retain_from(store: &ExternalStore<M>, value: &Attachment) -> Option<Lsn> {
+        match value {
+            Attachment::Detached(_) => None,
+            Attachment::Unclaimed(_) | Attachment::Filled(_) => store.kind.machine.retain_from(),
         }
     }
 

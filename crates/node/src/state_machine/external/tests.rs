@@ -20,6 +20,9 @@ use crate::state_machine::history_tests::current_micros;
 use crate::state_machine::on_disk_tests::Command;
 use crate::state_machine::{ReplicatedState, Replies, ReplyTicket, WriteName, WriteReply};
 
+/// The account whose balance is the LSN from which the log is retained.
+const CONSUMER: u64 = u64::MAX;
+
 /// Balances in files that are replaced but never changed, so that a checkpoint can link them, as
 /// one of RocksDB does. Clones share everything.
 #[derive(Clone)]
@@ -165,6 +168,10 @@ impl ExternalStateMachine for Tables {
         fs::create_dir(dir.join("tables")).unwrap();
         self.enter("convert")?;
         fs::write(dir.join("tables/1"), balance.to_string()).map_err(StoreError::other)
+    }
+
+    fn retain_from(&self) -> Option<Lsn> {
+        Some(Lsn(self.balance(CONSUMER))).filter(|from| *from > Lsn::ZERO)
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
@@ -387,6 +394,19 @@ fn a_snapshot_that_is_missing_or_corrupt_leaves_the_value_as_it_is() {
         assert!(is_corrupt(site.start()), "damage {index}");
         assert_eq!((site.tables.balance(1), site.tables.take_calls()), (5, vec![]));
     }
+}
+
+#[test]
+fn a_value_retains_log_as_soon_as_it_is_restored() {
+    let (site, store) = Site::with_snapshot();
+    assert_eq!(store.retain_from(), Ok(None));
+    write(&store, None, &Command::Set(CONSUMER, 10)).unwrap();
+    store.checkpoint().unwrap();
+    write(&store, None, &Command::Set(CONSUMER, 20)).unwrap();
+    assert_eq!(store.retain_from(), Ok(Some(Lsn(20))));
+
+    drop(store);
+    assert_eq!(site.start().unwrap().retain_from(), Ok(Some(Lsn(10))));
 }
 
 #[test]

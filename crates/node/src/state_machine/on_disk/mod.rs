@@ -18,6 +18,7 @@ use std::marker::PhantomData;
 use std::path::Path;
 
 use outrigger_replica::{FingerprintJob, StoreError};
+use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -160,6 +161,13 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     ///
     /// Commands wait for this call but not for the job, so only begin a read transaction here.
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        Ok(None)
+    }
+
+    /// Returns the LSN from which the log must be kept, as
+    /// [`StateMachine::retain_from`](super::StateMachine::retain_from). Default: none. It is called
+    /// between transactions. While a migration has yet to run, an error keeps the whole log.
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
         Ok(None)
     }
 

@@ -20,7 +20,9 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let mut records = &run[run.len() - new..];
 
         if live.is_history_ahead && !records.is_empty() {
+            let retained_from = live.history.retained_from;
             live.history = history_of(&self.machine.node_entries()?)?;
+            live.history.retained_from = retained_from;
             live.is_history_ahead = false;
         }
 

@@ -148,6 +148,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             lock: None,
         };
         store.show_schema(&store.live.lock());
+        store.replies.note_skipped(&store.live.lock().history);
         Ok(store)
     }
 
@@ -199,6 +200,19 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
         self.machine.fingerprint()
+    }
+
+    fn retain_from(&self) -> Result<Option<Lsn>, StoreError> {
+        let mut live = self.live.lock();
+        live.check_intact()?;
+
+        let from = match self.machine.retain_from() {
+            // The program may ask a table that its next migration creates.
+            Err(_) if live.schema.version < self.migrations.count() => Some(Lsn::ZERO),
+            from => from?,
+        };
+        live.history.retained_from = from;
+        Ok(from)
     }
 
     fn advance(&self, to: Lsn) {
