@@ -84,6 +84,14 @@ groups:
           summary: Within an hour, a mirror of {{ $labels.instance }} will need a full recovery
           description: Run `outrigger recover` now.
 
+      - alert: OutriggerRetentionNearLimit
+        expr: outrigger_retention_bytes >= 0.75 * outrigger_retention_limit_bytes
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} will soon recycle log that its state retains"
+          description: Let the consumers catch up, make room, or raise `slot_max_bytes`.
+
       - alert: OutriggerLogCorruption
         expr: >-
           increase(outrigger_wal_scrub_corrupt_ranges_total[1h]) > 0

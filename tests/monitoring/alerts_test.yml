@@ -9,6 +9,10 @@ tests:
       - { series: 'outrigger_replica_free_bytes{instance="good"}', values: 1e11-1e6x30 }
       - { series: 'outrigger_slot_left_seconds{instance="bad"}', values: 4000-60x30 }
       - { series: 'outrigger_slot_left_seconds{instance="good"}', values: 90000-60x30 }
+      - { series: 'outrigger_retention_bytes{instance="bad"}', values: 80x30 }
+      - { series: 'outrigger_retention_limit_bytes{instance="bad"}', values: 100x30 }
+      - { series: 'outrigger_retention_bytes{instance="good"}', values: 70x30 }
+      - { series: 'outrigger_retention_limit_bytes{instance="good"}', values: 100x30 }
       - { series: 'outrigger_wal_scrub_corrupt_ranges_total{instance="bad"}', values: 0x20 1x9 }
       - { series: 'outrigger_wal_scrub_corrupt_ranges_total{instance="good"}', values: 1x30 }
       - { series: 'outrigger_archive_needs_attention{instance="bad"}', values: 0x20 1x9 }
@@ -26,6 +30,7 @@ tests:
           - { labels: '{alertname="OutriggerProcessesRestart",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerDiskFillsUp",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerRetainedLogEndsSoon",instance="bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerRetentionNearLimit",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerLogCorruption",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerFileLimitNear",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerArchiveLostObjects",instance="lost"}', value: 1 }

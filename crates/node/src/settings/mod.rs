@@ -64,8 +64,8 @@ crate::settings! {
         /// to remove it from the in-sync set.
         replica_grace: Duration = Duration::from_millis(200),
             in Duration::from_millis(10)..=Duration::from_secs(3_600);
-        /// How much log is retained although no replica needs it. While the whole log is shorter,
-        /// a new replica needs no snapshot.
+        /// How much log is retained although no replica needs it. A rebuild copies that log. While
+        /// the whole log is shorter, a new replica needs no snapshot.
         retain_bytes: u64 = 1 << 30;
         /// Advanced: how fast old log and the store are read again, to find bit rot while another
         /// replica can still repair it; 0 disables that.
@@ -75,10 +75,10 @@ crate::settings! {
         slot_at_limit: AtLimit = AtLimit::Drop;
         /// How long a primary retains log for an absent replica; zero is no limit.
         slot_max_age: Duration = Duration::ZERO;
-        /// How much log a primary retains for an absent replica.
+        /// How much log a primary retains for an absent replica, and any replica for its state.
         slot_max_bytes: u64 = 64 << 30, in 1 << 20..=1 << 60;
         /// The space that must stay free on the log's disk while a primary retains log for an
-        /// absent replica.
+        /// absent replica, or any replica for its state.
         slot_min_free_bytes: u64 = 1 << 30, in 0..=1 << 60;
     }
 }
