@@ -251,6 +251,24 @@ impl GroupState {
         Ok((at, self.wait_until("the comparison", limit, is_done).await?))
     }
 
+    /// Returns each replica that is not known to have had the primary's state in the comparison at
+    /// `at` or a later one, with the reason.
+    pub fn unconfirmed_replicas(&self, at: Lsn) -> impl Iterator<Item = (&String, &'static str)> {
+        self.replica_reports().filter_map(move |(address, node)| {
+            let node = node.filter(|node| node.compared_at >= Some(at.0));
+            let reason = match node.map(|node| node.matches_primary) {
+                Some(Some(true)) => return None,
+                Some(Some(false)) => "has another state than the primary",
+                Some(None) => {
+                    "was not compared, because it runs another build than the primary, or could \
+                     not hash its state"
+                }
+                None => "was not compared, because it has missed the comparison",
+            };
+            Some((address, reason))
+        })
+    }
+
     /// Returns the command at which every replica waits.
     ///
     /// # Errors

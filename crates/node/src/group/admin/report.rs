@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::group::local_node::LocalNode;
 use crate::group::replica::member::Member;
+use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
 use crate::node_core::{Condition, NodeRole, Program, Readiness, WaitingFor, anybody_at};
 use crate::release::Release;
@@ -77,6 +78,9 @@ pub struct NodeReport {
     pub failed_command: Option<FailedCommand>,
     /// The LSN of the latest comparison in which it knows its own fingerprint and the primary's.
     pub compared_at: Option<u64>,
+    /// Whether those two fingerprints are equal; `None` if the node has none, or if they come from
+    /// different builds.
+    pub matches_primary: Option<bool>,
 }
 
 /// A [`Condition`] of another node, which may run a release with other kinds of them.
@@ -160,7 +164,7 @@ impl NodeReport {
         let is_serving = replica.as_ref().is_some_and(|replica| replica.serving_epoch.is_some());
         let members = local.members();
         let conditions = node.conditions();
-        let round = local.member().map(|member| member.state_mismatch.findings().round);
+        let findings = local.member().map(|member| member.state_mismatch.findings());
         Self {
             address: local.config.address.clone(),
             group: local.group().map(|group| group.0),
@@ -185,7 +189,9 @@ impl NodeReport {
             schema_version: node.schema_version,
             conditions: conditions.iter().map(Into::into).collect(),
             failed_command: local.routing_state.read().failed_command.clone(),
-            compared_at: round
+            matches_primary: findings.as_ref().and_then(Findings::matches_primary),
+            compared_at: findings
+                .map(|findings| findings.round)
                 .filter(|round| round.own != Fingerprint::Running && round.announced.is_some())
                 .map(|round| round.at.0),
         }

@@ -123,17 +123,20 @@ impl Findings {
             return;
         }
 
-        // Different builds may compute different fingerprints for the same state.
-        if let Some(own) = self.round.own.value()
-            && let Some(announced) = self.round.announced
-            && announced.build == self.build
-        {
-            self.differs_at = (own != announced.value).then_some(self.round.at);
+        if let Some(matches) = self.matches_primary() {
+            self.differs_at = (!matches).then_some(self.round.at);
         }
 
         // Agreement with a majority clears an earlier mismatch, even if the primary runs another
         // build.
         self.differs_at.take_if(|at| Some(*at) <= self.confirmed_at);
+    }
+
+    /// Returns whether this state was the primary's in the latest round, if that is known.
+    pub(crate) fn matches_primary(&self) -> Option<bool> {
+        // Different builds may compute different fingerprints for the same state.
+        let announced = self.round.announced.filter(|announced| announced.build == self.build)?;
+        Some(self.round.own.value()? == announced.value)
     }
 
     /// Returns the LSN at which a majority outvoted this state. Such a state must not be used

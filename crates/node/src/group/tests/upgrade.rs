@@ -163,6 +163,10 @@ async fn a_node_of_another_build_is_not_outvoted_and_reports_that_it_was_not_com
 
     let state = GroupState::read(&group.peers, None).await.unwrap();
     assert!(state.nodes[&group.peers[2]].as_ref().unwrap().not_compared.is_some());
+
+    let (at, state) = state.compare(TIMEOUT).await.unwrap();
+    let unconfirmed = Vec::from_iter(state.unconfirmed_replicas(at).map(|(address, _)| address));
+    assert_eq!(unconfirmed, [&group.peers[2]]);
     assert_eq!(old.read(ReadLevel::Linearizable, |it| it.value).await, Ok(42));
 }
 

@@ -343,13 +343,12 @@ impl Session<'_> {
         let (at, state) = self.state.compare(self.limit).await?;
         let mut answer = state::describe(&state, self.program);
 
-        let mut conditions = state.reports().flat_map(|node| &node.conditions);
-        let is_complete = conditions.all(|condition| condition.kind != "not_compared");
-        answer.notes.push(if is_complete && answer.warnings.is_empty() {
-            format!("all replicas have the same state at LSN {at}")
-        } else {
-            format!("the states were compared at LSN {at}")
+        let mut unconfirmed = state.unconfirmed_replicas(at).peekable();
+        answer.notes.push(match unconfirmed.peek() {
+            None => format!("all replicas have the same state at LSN {at}"),
+            Some(_) => format!("the states were hashed at LSN {at}"),
         });
+        answer.warnings.extend(unconfirmed.map(|(address, reason)| format!("{address} {reason}")));
         Ok(answer)
     }
 
