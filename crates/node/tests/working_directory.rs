@@ -35,7 +35,9 @@ fn an_open_node_does_not_depend_on_the_working_directory() {
         let node = Node::<Counter>::open_blocking(config.clone()).unwrap();
         env::set_current_dir(elsewhere.path()).unwrap();
 
-        node.blocking().init().unwrap();
+        if count == 8 {
+            node.blocking().init().unwrap();
+        }
         assert_eq!(node.blocking().write(()).unwrap(), count);
         node.blocking().take_snapshot().unwrap();
         node.blocking().shutdown().unwrap();

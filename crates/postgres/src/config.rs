@@ -13,7 +13,6 @@ use serde::{Deserialize, Deserializer};
 
 use crate::log::WhenFull;
 use crate::protocol::{Endpoint, Environment};
-use crate::rules::Rule;
 use crate::version;
 
 /// Commands that are commonly used to switch an archive off. The group would treat the log as
@@ -97,12 +96,6 @@ impl Config {
         // A mirror that merely lags never has to, however small the budget is.
         let slot_max_bytes = (self.max_log_bytes / 4).max(node.max_apply_lag_bytes);
         node.settings.slot_max_bytes = self.slot_max_bytes.unwrap_or(slot_max_bytes);
-
-        // With a witness the library would go on with one copy, which may share a host with
-        // PostgreSQL's primary. Any group can be given a witness later.
-        if Rule::TwoCopies.holds() {
-            node.min_in_sync.get_or_insert(2);
-        }
         Ok(self)
     }
 

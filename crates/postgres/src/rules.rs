@@ -5,8 +5,6 @@
 pub(crate) enum Rule {
     /// Acknowledge only up to the end of the last whole record.
     AcknowledgeWholeRecords,
-    /// Commit on two nodes, even if the third is a witness.
-    TwoCopies,
     /// Accept one system id, and no server that is in recovery.
     OnePrimaryOfOneSystem,
     /// Accept only a server whose timelines equal ours up to the end of our log.

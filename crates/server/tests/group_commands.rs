@@ -28,10 +28,9 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let peers = [1, 2, 3, 4].map(|node| format!("127.79.{high}.{low}:741{node}"));
     let open = |index: usize, known: &[String]| {
         let config = NodeConfig::new(dir.path().join(index.to_string()), &peers[index], known);
-        Node::<Counter>::open_blocking(
-            config.with_replicas(2).with_takeover(std::time::Duration::from_millis(60_000)),
-        )
-        .unwrap()
+        let config = config.with_replicas(2).with_min_in_sync(1);
+        Node::<Counter>::open_blocking(config.with_takeover(std::time::Duration::from_secs(60)))
+            .unwrap()
     };
 
     // The witness names the other nodes.

@@ -54,7 +54,7 @@ def check_stopped(lab, expected):
 
 
 def with_witness(lab):
-    group = Group(lab, replicas=2)
+    group = Group(lab, replicas=2, min_in_sync=1)
     group.witnesses = {3}
     return group
 

@@ -132,6 +132,8 @@ impl Drop for LastHandle {
 struct Shared<S: ReplicatedState> {
     local: Arc<LocalNode>,
     options: Arc<S::Options>,
+    /// Whether the node's group had started before the node was opened.
+    opened_as_member: bool,
     /// `None` while the node is empty, is being rebuilt, or is closed.
     running: ArcSwapOption<Running<S>>,
     /// Serves the node's port whenever the replica is closed. `None` once the node has withdrawn.
@@ -219,7 +221,9 @@ impl<S: ReplicatedState> Node<S> {
         crate::state_machine::on_disk::abandoned::wait_for(&config.data_dir);
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
-        config.check_init(files.vote.as_ref().map(|vote| vote.acceptor()))?;
+        let opened_as_member =
+            files.vote.as_ref().is_some_and(|vote| vote.acceptor().promised().number > 0);
+        config.check_init(opened_as_member)?;
         storage::encoding::settle(&config.data_dir, &files, S::CODEC.encoding)?;
         storage::migration::move_from_port_zero(&mut config, &files);
 
@@ -236,6 +240,7 @@ impl<S: ReplicatedState> Node<S> {
         let forwarder = Arc::new(Forwarder::new(control.handle().clone(), local.tls().cloned()));
         let shared = Arc::new(Shared {
             options,
+            opened_as_member,
             running: ArcSwapOption::empty(),
             requests: Mutex::default(),
             closing: watch::Sender::new(false),
@@ -263,16 +268,16 @@ impl<S: ReplicatedState> Node<S> {
     /// Every peer must answer, be empty, and have the same `peers`, `replicas`, `min_in_sync`,
     /// `segment_bytes`, `import` and `restore`. To start with fewer nodes, list fewer peers and add
     /// the rest with [`Node::add_node`]. You can call this on any node, or on several at once. It
-    /// does nothing on a node that already belongs to a group.
+    /// does nothing on a node that has entered a group since it was opened.
     ///
     /// With [`NodeConfig::join`], call it on the first seed, which becomes the only member. Any
     /// other empty node refuses it. A seed that members have contacted since it was opened
     /// bootstraps nothing: it takes its old place in their group, or refuses.
     ///
-    /// Even so, do not call it at every start. Nodes that have lost their disks look like new ones,
-    /// so they would bootstrap a second, empty group beside the survivors of the first.
-    ///
     /// # Errors
+    /// - [`ErrorKind::Config`] if the node was a member when it was opened, so that this call cannot
+    ///   stay in a server's start. Nodes that have lost their disks look like new ones, and would
+    ///   bootstrap a second, empty group there. The node itself keeps running.
     /// - [`ErrorKind::Refused`] if a peer is not empty or has different settings.
     /// - [`ErrorKind::Timeout`] if a peer does not answer within [`NodeConfig::write_timeout`], not
     ///   counting the time spent on a restore. It is safe to retry.
@@ -283,6 +288,14 @@ impl<S: ReplicatedState> Node<S> {
     /// # Cancel safety
     /// If the future is dropped, a bootstrap that has already begun continues.
     pub async fn init(&self) -> Result<(), Error> {
+        if self.shared.opened_as_member {
+            let message = "`init` was called, but this node belongs to a group already";
+            return Err(Error::new(ErrorKind::Config, message).with_advice(
+                "call it only when an administrator asks for a new group; at every start, it would \
+                 bootstrap a second, empty group if the nodes ever started without their disks",
+            ));
+        }
+
         match self.shared.local.inbox.request(Request::Init).await {
             Response::Done => Ok(()),
             Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),

@@ -232,9 +232,6 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         .take(replicas)
         .map(|node| ReplicaInfo { is_member: true, ..node.new_replica(ReplicaKind::Full) });
 
-    // A witness exists so that a pair can go on without its mirror.
-    let has_witness = replicas < nodes.len();
-    let default = if has_witness { MinInSync::One } else { MinInSync::Two };
     let setting = nodes.first().and_then(|node| node.terms.pair_setting());
 
     // Only the first node has the first state. The others are a majority, and must not begin an
@@ -245,7 +242,7 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         epoch: Epoch::NONE,
         primary,
         replicas: members.collect(),
-        min_in_sync: setting.unwrap_or(default),
+        min_in_sync: setting.unwrap_or(MinInSync::Two),
         recheck_epoch: 0,
         accepted_loss: None,
         commit: if has_first_state { FIRST_STATE } else { DurableMark::NONE },
@@ -320,6 +317,20 @@ pub(crate) mod tests {
             entry_step(&a, &survey([b, asked(c)])),
             EntryStep::Bootstrap { first: first(1) }
         );
+    }
+
+    #[test]
+    fn a_pair_with_a_witness_commits_on_two_disks_unless_one_is_asked_for() {
+        let recorded = |setting| {
+            let mut nodes = ["a", "b", "c"].map(|address| empty(address, 1));
+            for node in &mut nodes {
+                node.terms.min_in_sync = setting;
+            }
+            first_value(&nodes.each_ref(), 2).config.min_in_sync
+        };
+
+        assert_eq!(recorded(None), MinInSync::Two);
+        assert_eq!(recorded(Some(1)), MinInSync::One);
     }
 
     #[test]

@@ -473,9 +473,10 @@ impl Plan {
             }
         }
 
-        // A witness exists so that a pair can go on without its mirror.
+        // A group keeps its recorded value for as long as it has a witness.
         let full = replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full).count();
-        let default = if voters.len() > full { MinInSync::One } else { MinInSync::Two };
+        let old = self.value.as_ref().filter(|_| voters.len() > full);
+        let default = old.map_or(MinInSync::Two, |old| old.config.min_in_sync);
         let setting = self.survivors.values().find_map(|node| node.terms.pair_setting());
 
         let choice = self.with_highest_numbers(choice.clone());

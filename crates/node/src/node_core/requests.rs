@@ -169,7 +169,7 @@ impl NodeCore {
 
     /// Answers `init` if the bootstrap has succeeded, cannot succeed, or has timed out.
     fn poll_init(&mut self, id: RequestId) {
-        // `init` is idempotent, so it succeeds on a node whose group has started before.
+        // An administrator may repeat the request, so it succeeds if the group has started before.
         let has_started = self.vote.as_ref().is_some_and(|vote| vote.promised().number > 0);
         if has_started || matches!(self.phase, Phase::Member) {
             return self.respond(id, Response::Done);

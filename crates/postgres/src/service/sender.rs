@@ -232,7 +232,13 @@ impl Session {
                 serde_json::to_string(&(state, &service.config.name))?
             }
             Request::WatchedFrom => serde_json::to_string(&watch::watched_from(service).await?)?,
-            Request::Init => serde_json::to_string(&service.node.init().await?)?,
+            Request::Init => match service.node.init().await {
+                // The node opened as a member, and an administrator may repeat the command.
+                Err(error) if error.kind() == outrigger::ErrorKind::Config => {
+                    serde_json::to_string(&())?
+                }
+                bootstrapped => serde_json::to_string(&bootstrapped?)?,
+            },
             Request::TakeOverChecked { started_at, outcome } => serde_json::to_string(
                 &take_over_check::record(service, &started_at, outcome).await?,
             )?,

@@ -33,35 +33,25 @@ fn a_part_of_a_record_is_not_acknowledged() {
 
 #[test]
 fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
-    Rule::TwoCopies.decides(|| {
-        let dir = tempfile::tempdir().unwrap();
-        let network = std::process::id() % 250;
-        let (port, limit) = if Rule::TwoCopies.holds() { (27_500, "5s") } else { (27_501, "60s") };
-        let peers = [1, 2, 3].map(|host| format!("127.9.{network}.{host}:{port}"));
-        let [primary, mirror, _witness] = peers.each_ref().map(|address| {
-            let text = format!(
-                "data_dir = {:?}\naddress = '{address}'\npeers = {peers:?}\nreplicas = 2\n\
-                 plaintext = true\npostgresql = ''\ninit = true\n\
-                 takeover = '60s'\ndisk_probe_timeout = '60s'\nwrite_timeout = '{limit}'",
-                dir.path().join(address)
-            );
-            Node::<OnDisk<Store>>::open_blocking(Config::parse(&text).unwrap().node).unwrap()
-        });
-
-        block_on(async {
-            primary.primary().await.unwrap();
-            primary.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
-            mirror.shutdown().await.unwrap();
-            primary.write(first().connect(&State::default())).await.is_err()
-        })
+    let dir = tempfile::tempdir().unwrap();
+    let network = std::process::id() % 250;
+    let peers = [1, 2, 3].map(|host| format!("127.9.{network}.{host}:27500"));
+    let [primary, mirror, _witness] = peers.each_ref().map(|address| {
+        let text = format!(
+            "data_dir = {:?}\naddress = '{address}'\npeers = {peers:?}\nreplicas = 2\n\
+             plaintext = true\npostgresql = ''\ninit = true\n\
+             takeover = '60s'\ndisk_probe_timeout = '60s'\nwrite_timeout = '5s'",
+            dir.path().join(address)
+        );
+        Node::<OnDisk<Store>>::open_blocking(Config::parse(&text).unwrap().node).unwrap()
     });
-}
 
-#[test]
-fn a_group_of_three_still_needs_two_copies_after_a_witness_has_replaced_a_node() {
-    let text = "data_dir = 'data'\naddress = 'a:1'\npeers = ['a:1', 'b:1', 'c:1']\n\
-                plaintext = true\npostgresql = ''";
-    Rule::TwoCopies.decides(|| Config::parse(text).unwrap().node.min_in_sync == Some(2));
+    block_on(async {
+        primary.primary().await.unwrap();
+        primary.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
+        mirror.shutdown().await.unwrap();
+        assert!(primary.write(first().connect(&State::default())).await.is_err());
+    });
 }
 
 #[test]

@@ -95,7 +95,7 @@ pub struct NodeArgs {
     /// How many of the first peers hold the data; the others only vote [default: all]
     #[arg(long)]
     replicas: Option<usize>,
-    /// On how many of them a write must be durable [default: a majority; 1 with --replicas 2]
+    /// On how many of them a write must be durable [default: a majority]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u8>,
     /// The directory with the certificate of this host, as `outrigger cert` makes it

@@ -5,7 +5,6 @@ use std::fmt::Display;
 
 use outrigger_input::{Table, split_address};
 use outrigger_replica::SyncLevel;
-use outrigger_replica::internals::voters::Acceptor;
 use outrigger_wal::internals::format::is_segment_bytes;
 
 use super::{MIN_SEGMENT_BYTES, NodeConfig};
@@ -100,8 +99,8 @@ impl NodeConfig {
 
     /// Refuses `init` on a node whose group has started. If the setting could stay, nodes that start
     /// before their volumes are mounted would bootstrap a second, empty group.
-    pub(in crate::group) fn check_init(&self, vote: Option<&Acceptor>) -> Result<(), Error> {
-        if !self.init || vote.is_none_or(|vote| vote.promised().number == 0) {
+    pub(in crate::group) fn check_init(&self, is_member: bool) -> Result<(), Error> {
+        if !self.init || !is_member {
             return Ok(());
         }
 

@@ -123,8 +123,7 @@ table! {
         /// always commits on a majority. The group records this value at bootstrap, when a witness
         /// is added, and when the last witness is removed.
         ///
-        /// Default: 2, or 1 if `replicas` gives a new group a witness. With 1, the loss of one disk
-        /// can lose acknowledged writes.
+        /// Default: 2. With 1, the loss of one disk can lose acknowledged writes.
         pub min_in_sync: Option<u8>;
         /// Advanced: how far a mirror may lag behind its primary in applying the log, in bytes of
         /// log space. A mirror that lags further does not count towards commits, so writes that

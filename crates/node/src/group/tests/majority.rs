@@ -48,7 +48,7 @@ async fn bootstrap<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [No
 #[tokio::test]
 async fn a_named_write_of_a_guard_is_in_doubt_if_its_epoch_ends_before_its_commit() {
     let group = Group::new(3);
-    let config = |at| config(&group, 3, at).with_replicas(2).with_min_in_sync(2);
+    let config = |at| config(&group, 3, at).with_replicas(2);
     let open = async |at| Node::<Counters>::open(config(at).with_takeover(LIMIT)).await.unwrap();
     let (first, second, _witness) = tokio::join!(open(0), open(1), open(2));
     first.init().await.unwrap();

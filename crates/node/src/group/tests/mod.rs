@@ -138,10 +138,11 @@ impl Group {
 /// peer that is not empty answers. Only two nodes hold the data, so that it is clear which one
 /// takes over, and a stall of a busy machine causes no takeover.
 fn bootstrap_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
-    NodeConfig::new(dir, address, peers)
-        .with_init_unless_member()
-        .with_replicas(2)
-        .with_takeover(Duration::from_secs(2))
+    let mut config = NodeConfig::new(dir, address, peers);
+
+    // With a witness, the replica that takes over goes on alone.
+    config.min_in_sync = (peers.len() > 2).then_some(1);
+    config.with_init_unless_member().with_replicas(2).with_takeover(Duration::from_secs(2))
 }
 
 impl NodeConfig {
@@ -312,19 +313,23 @@ async fn every_node_issues_sessions_that_work_on_all_others() {
 }
 
 #[tokio::test]
-async fn a_member_refuses_the_setting_init_but_not_the_method() {
+async fn a_member_refuses_init_from_its_program_but_not_from_an_administrator() {
     let group = Group::new(1);
     let config = NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers);
     let node = Node::<Counters>::open(config.clone().with_init(true)).await.unwrap();
     assert_eq!(node.write(add("a")).await, Ok(1));
+    node.init().await.unwrap();
     node.shutdown().await.unwrap();
 
     let error = Node::<Counters>::open(config.clone().with_init(true)).await.unwrap_err();
     assert!(error.kind() == crate::ErrorKind::Config && error.to_string().contains("`init`"));
 
     let node = Node::<Counters>::open(config).await.unwrap();
-    node.init().await.unwrap();
+    assert_eq!(node.init().await.unwrap_err().kind(), crate::ErrorKind::Config);
     assert_eq!(node.write(add("a")).await, Ok(2));
+
+    GroupState::read(&group.peers, None).await.unwrap().init(TIMEOUT).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(3));
 }
 
 #[tokio::test]
