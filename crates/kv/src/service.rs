@@ -248,7 +248,11 @@ impl Service {
     ) {
         let IncomingRequest { caller, op, request, permit } = incoming;
         match self.begin(replica, status, request) {
-            Err(answer) => respond(&caller, op, &answer),
+            Err(answer) => {
+                // ORDER: a router sends its next request as soon as it has an answer.
+                drop(permit);
+                respond(&caller, op, &answer);
+            }
             Ok(pending_answer) => {
                 let replica_ref = replica.clone();
                 replica.spawn(async move {

@@ -2,10 +2,11 @@
 //!
 //! Under overload, clients time out, and their server drops the futures of their requests. The work
 //! of a write goes on all the same, so its [`Permit`] outlives the future until that work has ended.
+//! But a caller that has its outcome must find its place free, whichever task still has the permit.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -31,10 +32,11 @@ pub(crate) struct Limit {
     runtime: Handle,
 }
 
-/// One request's share of a [`Limit`], until it is dropped.
+/// One request's share of a [`Limit`], until it is released or dropped.
 pub(crate) struct Permit {
     limit: Arc<Limit>,
     bytes: usize,
+    is_held: AtomicBool,
 }
 
 impl Limit {
@@ -55,7 +57,7 @@ impl Limit {
         }
         let add = |count| (count < self.max_count).then_some(count + 1);
         self.count.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Permit { limit: Arc::clone(self), bytes: 0 })
+        Some(Permit { limit: Arc::clone(self), bytes: 0, is_held: true.into() })
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -79,6 +81,18 @@ impl Permit {
         Arc::new(self)
     }
 
+    /// Frees the request's place now, although its work may still share the permit.
+    pub(crate) fn release(&self) {
+        if self.is_held.swap(false, Ordering::Relaxed) {
+            self.free_place();
+        }
+    }
+
+    fn free_place(&self) {
+        self.limit.count.fetch_sub(1, Ordering::Relaxed);
+        self.limit.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+
     pub(crate) fn runtime(&self) -> &Handle {
         &self.limit.runtime
     }
@@ -94,8 +108,9 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limit.count.fetch_sub(1, Ordering::Relaxed);
-        self.limit.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        if *self.is_held.get_mut() {
+            self.free_place();
+        }
     }
 }
 
@@ -130,5 +145,24 @@ impl<T> Drop for Outlasting<T> {
         if let Some((work, permit)) = self.work.take().zip(self.permit.take()) {
             permit.hold_until(Box::pin(async move { drop(work.await) }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_permit_that_is_still_shared_frees_its_place_once_when_it_is_released() {
+        let limit = Limit::new(1, 10, Handle::current());
+        let first = limit.admit().unwrap().with_bytes(10);
+        let of_its_work = Arc::clone(&first);
+
+        first.release();
+        let _second = limit.admit().unwrap().with_bytes(3);
+
+        drop((first, of_its_work));
+        assert!(limit.admit().is_none());
+        assert_eq!(limit.bytes.load(Ordering::Relaxed), 3);
     }
 }

@@ -57,7 +57,14 @@ impl<S: ReplicatedState> Shared<S> {
 
         Box::pin(async {
             let rest = self.keep_writing(first.take(), own(), options, only_in, wait);
-            on_runtime(self.runtime(), pin!(rest)).await
+            let outcome = on_runtime(self.runtime(), pin!(rest)).await;
+
+            // The task that has forwarded the write may not have dropped the permit yet, or may
+            // still wait for a primary that was replaced. Only a write in doubt goes on counting.
+            if !matches!(outcome, Err(WriteError::InDoubt { .. })) {
+                permit.release();
+            }
+            outcome
         })
         .await
     }

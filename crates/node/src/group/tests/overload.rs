@@ -49,6 +49,23 @@ async fn a_write_counts_until_it_is_applied_even_if_its_caller_has_gone() {
 }
 
 #[tokio::test]
+async fn a_request_that_has_returned_leaves_room_for_the_next_one() {
+    let group = Group::new(3);
+    let config = |at| without_failover(&group, at).with_max_pending_writes(1);
+    let nodes = open_all::<Counters>(|at| (config(at).with_max_pending_reads(1), ())).await;
+
+    for total in 1..=150 {
+        // Each node gets several requests in a row.
+        let node = &nodes[usize::try_from((total - 1) / 50).unwrap()];
+        assert_eq!(node.write(add("a")).await, Ok(total));
+    }
+    for node in nodes.iter().flat_map(|node| [node; 20]) {
+        let total = node.spawn_read(ReadLevel::Linearizable, |state| state.0["a"]).await;
+        assert_eq!(total.unwrap(), 150);
+    }
+}
+
+#[tokio::test]
 async fn bytes_reads_and_feeds_beyond_their_limits_are_refused_at_once() {
     // Without its peers, the node lets everything wait.
     let group = Group::new(3);
