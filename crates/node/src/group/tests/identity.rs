@@ -304,7 +304,8 @@ async fn a_vote_that_has_moved_counts_although_no_primary_could_record_its_addre
     wait_for_in_sync(&primary, 2).await;
     wait_for_role(&witness, NodeRole::Witness).await;
     assert_eq!(mirror.write(add("a")).await, Ok(1));
-    for node in [mirror, witness, primary] {
+    // In this order the mirror stays in sync, because the primary has no majority to remove it.
+    for node in [witness, mirror, primary] {
         node.shutdown().await.unwrap();
     }
 
