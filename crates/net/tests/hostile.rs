@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::peers::{Events, events, head, open, send, shake_hands, welcome};
+use crate::peers::{Events, events, head, keep_alive, open, send, shake_hands, welcome};
 use crate::samples;
 
 async fn listen(settings: &TransportConfig) -> (Listener, Events) {
@@ -99,7 +99,9 @@ async fn silent_and_slow_peers_are_dropped_at_the_deadline() {
         silent.push(stream);
     }
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
-    let (dialled, _accepted) = shake_hands(&mut dialler, &mut acceptor).await;
+    let (dialled, accepted) = shake_hands(&mut dialler, &mut acceptor).await;
+    keep_alive(&dialled);
+    keep_alive(&accepted);
 
     tokio::time::pause();
     let began = Instant::now();

@@ -20,7 +20,7 @@ use tokio::io::{
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::peers::{Events, events, head, open, send, shake_hands};
+use crate::peers::{Events, events, head, keep_alive, open, send, shake_hands};
 use crate::samples;
 
 fn spawn(io: DuplexStream, side: Side, settings: &TransportConfig) -> (JoinHandle<()>, Events) {
@@ -365,6 +365,8 @@ async fn single_bytes_do_not_extend_the_handshake_deadline() {
 async fn keepalives_keep_an_idle_connection_and_without_them_it_ends() {
     let settings = TransportConfig::default();
     let [(dialled, mut dialler), (accepted, mut acceptor)] = pair(&settings, 1024).await;
+    keep_alive(&dialled);
+    keep_alive(&accepted);
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(60) {
         for events in [&mut dialler, &mut acceptor] {
@@ -373,7 +375,8 @@ async fn keepalives_keep_an_idle_connection_and_without_them_it_ends() {
     }
     drop((dialled, accepted));
 
-    let (_outbox, mut events, _raw) = half(&settings, 1024 * 1024).await;
+    let (outbox, mut events, _raw) = half(&settings, 1024 * 1024).await;
+    keep_alive(&outbox);
     let began = Instant::now();
     assert!(matches!(events.closed().await.1, Some(Error::TimedOut { .. })));
     assert_eq!(began.elapsed().as_secs(), 10);

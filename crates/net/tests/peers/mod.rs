@@ -68,9 +68,14 @@ pub(crate) fn welcome() -> Message {
     }
 }
 
+/// Sends no keepalives, which would come between the events that a test expects whenever the
+/// machine stalls for a second.
 pub(crate) fn open(outbox: &Outbox) {
-    outbox.set_keepalive(head(&Message::Keepalive));
     outbox.open(FrameLimits::open(MAX_BLOCK_BYTES));
+}
+
+pub(crate) fn keep_alive(outbox: &Outbox) {
+    outbox.set_keepalive(head(&Message::Keepalive));
 }
 
 /// Performs the handshake between the two sides and returns their outboxes.
