@@ -84,7 +84,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     for (node, writes) in [(&single, 5), (&mirror, 3)] {
         for sequence in 1..=writes {
             let once = WriteOptions::new().once(1, sequence);
-            let _ = node.blocking().write_with((), once).unwrap();
+            _ = node.blocking().write_with((), once).unwrap();
         }
         for name in ["commit", "fsync", "apply"] {
             assert!(value(&format!("{name}_seconds_count"), node) >= Some(writes as f64), "{name}");
