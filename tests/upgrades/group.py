@@ -9,6 +9,7 @@ from expectations import Fatal, expect, same, value
 from lab import PATIENCE, Process
 
 PORT = 17001
+REPEATED_WRITES = 12
 
 SETTINGS = {
     # A busy machine must cause no failover.
@@ -36,9 +37,9 @@ def find_primary(lab, peers):
 
 
 class Keeper(Process):
-    def __init__(self, lab, name, kind, config, program="keeper"):
+    def __init__(self, lab, name, kind, config, program="keeper", env=None):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        super().__init__(lab, name, program, kind, config, **pipes)
+        super().__init__(lab, name, program, kind, config, env=env, **pipes)
 
     def ask(self, verb, argument=None):
         with contextlib.suppress(BrokenPipeError):
@@ -75,27 +76,31 @@ class Group:
         self.rows = {}
         # The client session and sequence number of each write, with its reply.
         self.replies = []
+        # The commands of the latest writes, the last one last. Earlier corpora lack them.
+        self.commands = []
         self.token = None
 
     def contents(self):
         """Returns what `adopt` needs to check this group in a later run."""
-        return {"rows": dict(self.rows), "replies": list(self.replies), "token": self.token}
+        writes = {"replies": list(self.replies), "commands": list(self.commands)}
+        return {"rows": dict(self.rows), "token": self.token} | writes
 
     def adopt(self, contents):
         self.rows = dict(contents["rows"])
         self.replies = list(contents["replies"])
+        self.commands = list(contents.get("commands", []))
         self.token = contents["token"]
         return self
 
     def address(self, n):
         return f"{self.lab.host(n)}:{PORT}"
 
-    def start(self, *numbers, program="keeper", **settings):
+    def start(self, *numbers, program="keeper", env=None, **settings):
         for n in numbers:
             data_dir = self.dir / str(n)
             own = {"data_dir": str(data_dir), "address": self.address(n)}
             config = json.dumps(self.settings | own | settings)
-            self.nodes[n] = Keeper(self.lab, f"{self.name}-{n}", self.kind, config, program)
+            self.nodes[n] = Keeper(self.lab, f"{self.name}-{n}", self.kind, config, program, env)
             self.lab.used_dirs.add(data_dir)
         return self
 
@@ -129,15 +134,21 @@ class Group:
         command = ["outrigger", "group", "--peers", peers, "--timeout", PATIENCE, *words]
         self.lab.retry(f"`group {words[0]}` succeeds", lambda: self.lab.run(*command))
 
-    def write(self, key, new):
-        """Sets a row or deletes it, through each replica and in three client sessions in turn."""
+    def send(self, command):
+        """Writes through each replica and in three client sessions in turn. Returns the reply."""
         count = len(self.replies)
         name = [1 + count % 3, count + 1]
         node = self.replicas()[count % len(self.replicas())]
-        request = [[key, new], name]
+        request = [command, name]
         reply, self.token = self.lab.retry("a write commits", lambda: node.ask("write", request))
 
         self.replies.append([name, reply])
+        self.commands = [*self.commands, command][-REPEATED_WRITES:]
+        return reply
+
+    def write(self, key, new):
+        """Sets a row, or deletes it."""
+        reply = self.send([key, new])
         if new is None:
             del self.rows[key]
         else:
@@ -172,7 +183,7 @@ class Group:
     def compare_sessions(self):
         """Repeats the latest writes with other contents, which must have no effect."""
         node = self.replicas()[0]
-        for name, reply in self.replies[-12:]:
+        for name, reply in self.replies[-REPEATED_WRITES:]:
             request = [["repeated", "x"], name]
             found, _ = self.lab.retry(
                 "a write is answered", lambda it=request: node.ask("write", it)

@@ -5,11 +5,13 @@
 //! input closes the log or the node.
 //!
 //! Released corpora hold the commands and states of this program, so their types must not change.
+//! The soak test also compiles it with each earlier release, so it can use only what those have.
 
 mod disk;
 mod log;
 mod node;
 mod owned;
+mod sqlite;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -74,6 +76,7 @@ fn run() -> Result<(), Error> {
             node::run!(node, Disk::rows)
         }
         "owned" => owned::run(config),
+        "sqlite" => sqlite::run(config),
         _ => Err(format!("there is no kind {kind}").into()),
     }
 }

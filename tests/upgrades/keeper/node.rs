@@ -1,10 +1,14 @@
 //! The requests to a node.
 
 /// Serves the requests to a node, whose state the function `$rows` reads, and then shuts it down.
+/// The function `$reply` simplifies the reply to a write.
 ///
 /// A generic function would have to name the bounds of `Node`, which differ between releases.
 macro_rules! run {
-    ($node:expr, $rows:expr) => {{
+    ($node:expr, $rows:expr) => {
+        $crate::node::run!($node, $rows, std::convert::identity)
+    };
+    ($node:expr, $rows:expr, $reply:expr) => {{
         use outrigger::{ReadLevel, WriteOptions};
         use serde_json::{from_value, json};
 
@@ -21,7 +25,7 @@ macro_rules! run {
                         options = options.once(session.into(), sequence);
                     }
                     let written = blocking.write_with(command, options)?;
-                    json!([written.reply, written.token.to_string()])
+                    json!([$reply(written.reply), written.token.to_string()])
                 }
                 "rows" => match argument.as_str() {
                     Some(token) => json!(blocking.read(ReadLevel::Token(token.parse()?), $rows)?),

@@ -8,11 +8,12 @@ from kinds import (
     interruptions,
     logs,
     postgresql,
+    sqlite,
     warehouse,
 )
 
 # The slow ones come first, so that none runs alone at the end.
-MODULES = [warehouse, clusters, interruptions, postgresql, groups, fences, examples, logs]
+MODULES = [warehouse, clusters, interruptions, postgresql, groups, sqlite, fences, examples, logs]
 ALL = [kind for module in MODULES for kind in module.KINDS]
 KINDS = {kind.name: kind for kind in ALL}
 
