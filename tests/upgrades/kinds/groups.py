@@ -53,20 +53,21 @@ def check_stopped(lab, expected):
     return summary(expected)
 
 
-def with_witness(lab):
-    group = Group(lab, replicas=2, min_in_sync=1)
+def with_witness(lab, **settings):
+    group = Group(lab, replicas=2, **settings)
     group.witnesses = {3}
     return group
 
 
 def store_killed(lab):
     """Two replicas and a witness, which has only its vote and its id."""
-    group = with_witness(lab).start(1, 2, 3).init()
+    group = with_witness(lab, min_in_sync=1).start(1, 2, 3).init()
     fill_with_snapshots(group)
     return group.contents()
 
 
 def check_killed(lab, expected):
+    """The failover needs the recorded `min_in_sync` of 1, which was the default until 0.2."""
     group = with_witness(lab).adopt(expected).start(1, 2, 3)
     group.exercise()
     check_members(group)
