@@ -112,10 +112,10 @@ pub mod internals {
 
     pub mod node_core {
         pub use crate::node_core::{
-            Action, BootstrapTerms, FileJob, ForceRequest, Input, JoinOptions, MemberChange,
-            NodeCore, NodeOptions, Question, QuestionId, RandomValues, RebuildNeed, ReplicaOrder,
-            ReplicaView, Request, RequestId, Response, SkipRecord, StateHash,
-            generation_state_at_start, set_group_times,
+            Action, Activity, BootstrapTerms, CopyPurpose, FileJob, ForceRequest, Input,
+            JoinOptions, MemberChange, NodeCore, NodeOptions, Participants, Question, QuestionId,
+            RandomValues, RebuildNeed, ReplicaOrder, ReplicaView, Request, RequestId, Response,
+            SkipRecord, StateHash, generation_state_at_start, set_group_times,
         };
     }
 

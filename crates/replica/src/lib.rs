@@ -141,7 +141,7 @@ pub mod internals {
     pub use crate::runtime::seeded_log::{create_seeded_log, seeded_log_start};
     pub use crate::runtime::{
         AcceptedVersion, AnnouncedFingerprint, Fingerprint, FingerprintRound, Join, Replay,
-        ReplicaMetrics, RequestPort, UnrepairedRange, WeakReplica,
+        ReplicaMetrics, RequestPort, UnrepairedRange,
     };
     pub use crate::slot::{SlotError, SlotFormat};
     pub use crate::store::files::is_safe_name;

@@ -130,6 +130,7 @@ counters! {
     logged_migrations [Group] "migrations that were logged";
     local_migrations [Group] "turns at a local migration";
     converted_stores [] "stores that were rebuilt after a conversion";
+    fetched_snapshots [Group] "snapshots that a primary has taken from a mirror";
     skipped_commands [Group] "commands that a group has skipped";
     unskipped_commands [] "failed commands that a corrected program has applied";
     healed_nodes [Group] "damaged nodes that have healed";

@@ -183,7 +183,6 @@ pub(crate) struct OpenState<S: ReplicatedState> {
 
 impl<S: ReplicatedState> OpenState<S> {
     pub(crate) fn new(replica: Replica, store: Arc<S::Store>) -> Arc<Self> {
-        S::attach_log(&store, &replica);
         let appender = Arc::new(CommandAppender::new(replica.clone()));
         Arc::new(Self { replica, store, appender, caught_up: AtomicBool::new(false) })
     }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeCore;
 use super::conditions::StateMismatch;
+use super::copies::Activity;
 use super::requests::Pending;
 use super::schema::{Conversion, Turn};
 use crate::state_machine::{CommandEncoding, CommandId, CommandLayout, LayoutMismatch};
@@ -61,6 +62,9 @@ pub struct Description {
     /// Whether its state differed from a primary's, when no majority could say which was right.
     pub(super) differs_from_primary: bool,
     pub(super) state_hash: Option<StateHash>,
+    /// `None` if its replica is closed, or if it runs 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) activity: Option<Activity>,
     pub(super) is_replica_open: bool,
     /// Whether its replica is open, and holds all that it has acknowledged.
     pub(super) is_intact: bool,
@@ -237,6 +241,7 @@ impl NodeCore {
                 Some(StateMismatch::FromPrimary { .. })
             ),
             state_hash: replica.and_then(|replica| replica.state_hash),
+            activity: replica.map(|replica| replica.activity),
             is_replica_open: replica.is_some(),
             is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
             waits_for_apply: options.waits_for_apply,

@@ -15,6 +15,7 @@ use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use super::conditions::ArchiveFault;
+use super::copies::{Activity, CopyPurpose, Participants};
 use super::description::{Description, StateHash};
 use super::failed_command::SkipRecord;
 use super::forced_recovery::{ForceRequest, NewGeneration};
@@ -64,6 +65,11 @@ pub enum Input {
     PrimaryConfirmed {
         id: RequestId,
         result: Result<(), Error>,
+    },
+    /// The answer to [`ReplicaOrder::TryClone`] or [`ReplicaOrder::LeadRound`].
+    OrderDone {
+        id: RequestId,
+        response: Response,
     },
     /// What [`FileJob::StandDown`] has found. The end of that job follows.
     LogRead(Result<ReplicaReport, Error>),
@@ -130,6 +136,18 @@ pub enum ReplicaOrder {
         id: RequestId,
         limit: Duration,
     },
+    /// Answer [`Request::TryClone`].
+    TryClone {
+        id: RequestId,
+    },
+    /// Begin a round of fingerprints, and answer with [`Response::Compared`] once this replica has
+    /// done its part.
+    LeadRound {
+        id: RequestId,
+        participants: Participants,
+    },
+    /// Tell the replicas the hash on which the mirrors agree, in place of the primary's own.
+    Announce(StateHash),
 }
 
 #[derive(Clone, Debug)]
@@ -196,6 +214,10 @@ pub struct RequestId(pub u64);
 impl RequestId {
     /// The request with which a primary asks itself to record its own address or vote.
     pub(super) const OWN: Self = Self(u64::MAX);
+    /// The comparison that the timer asks for. Nobody waits for its response.
+    pub(super) const TIMER: Self = Self(u64::MAX - 1);
+    /// The switchover back to a node that has left for a comparison. Nobody waits for this either.
+    pub(super) const RETURN: Self = Self(u64::MAX - 2);
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -222,6 +244,10 @@ pub enum Request {
     Fence(Fence),
     /// Promise not to apply this command, which is skipped once all replicas have.
     Skip(Box<FailedCommand>),
+    /// Take a snapshot or compare the replicas, if possible without holding up the writers.
+    Copy(CopyPurpose),
+    /// Find out whether a clone of the state is quick, in which case the response is `Done`.
+    TryClone,
     /// Switch over to a mirror, if the node is the primary.
     Leave,
     /// Shut the node down.
@@ -246,6 +272,10 @@ pub enum Response {
     Description(Box<Description>),
     Done,
     Forced(NewGeneration),
+    /// The replicas have hashed their states at this LSN or later, or are doing so.
+    Compared(Lsn),
+    /// The snapshot is to be taken by this mirror.
+    FetchFrom(RpcTarget),
     /// Nothing was changed, and repeating the request does not help.
     Refused(String),
     /// The node that is to be removed is no member.
@@ -286,6 +316,11 @@ pub struct ReplicaView {
     /// How long ago another process sent this node a request.
     pub asked_ago: Duration,
     pub is_store_busy: bool,
+    pub activity: Activity,
+    /// Whether commands wait for the copies of the state, as they do if it is in memory.
+    pub is_cloned: bool,
+    /// The build of this program, once the replica has led a round or taken part in one.
+    pub build: u64,
     /// How far the time of the latest command is ahead of the wall clock.
     pub time_ahead: Duration,
     /// The result of the latest comparison of the states, once it is computed.

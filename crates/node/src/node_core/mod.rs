@@ -24,6 +24,7 @@
 //! | becoming a member | `formation` decides, `joining` acts; `moves` |
 //! | adding itself | `application` asks, `self_join` decides on the primary; `replacement`, `silent_voters` |
 //! | running | `open_replica`, `command_version`, `store_watch`, `state_mismatch`, `rebuilding`, `schema`, `failed_command` |
+//! | snapshots and comparisons | `copies`, `comparison_timer` |
 //! | requests | `requests`, `member_change`, `switchover` |
 //! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
 //! | reporting | `status`, `readiness`, `health`, `condition`, `conditions`, `failure`, `description` |
@@ -36,8 +37,11 @@ mod bootstrap;
 #[cfg(test)]
 mod bootstrap_model;
 mod command_version;
+mod comparison_timer;
 mod condition;
 mod conditions;
+#[expect(missing_docs, reason = "internal")]
+mod copies;
 #[expect(missing_docs, reason = "internal")]
 mod description;
 mod entry;
@@ -100,11 +104,13 @@ use crate::state_machine::{CommandLayout, CopyProgress};
 
 #[cfg(test)]
 pub(crate) use self::bootstrap::{first_voter, tests::first};
+pub(crate) use self::comparison_timer::PAUSE_FACTOR;
 pub use self::condition::Condition;
 pub use self::conditions::{
     ArchiveFault, JoinRefusal, NotCompared, PendingMigration, Staleness, StateMismatch, Waiting,
     WaitingFor,
 };
+pub use self::copies::{Activity, CopyPurpose, Participants};
 pub(crate) use self::description::Description;
 pub use self::description::{BootstrapTerms, StateHash};
 pub(crate) use self::description::{SHARD, anybody_at, target};
@@ -123,6 +129,7 @@ pub(crate) use self::self_join::JoinDenial;
 pub(crate) use self::status::RoutingState;
 pub use self::status::{NodeRole, NodeStatus, Program};
 pub use self::tasks::QuestionId;
+pub(crate) use self::tasks::RETRY_INTERVAL;
 pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
 
 /// The settings and the identity with which a node starts.
@@ -149,6 +156,7 @@ pub struct NodeOptions {
     pub takeover: Duration,
     pub write_timeout: Duration,
     pub disk_probe_timeout: Duration,
+    pub compare_interval: Duration,
     pub random_values: RandomValues,
     pub rules: Rules,
 }
@@ -426,6 +434,7 @@ impl NodeCore {
                 Ok(()) => self.respond(id, Response::Done),
                 Err(error) => self.respond(id, Response::InDoubt(error.to_string())),
             },
+            Input::OrderDone { id, response } => self.on_order_done(id, response),
             Input::FetchProgress(progress) => self.fetch_progress = Some(progress),
             Input::FilesPaused(error) => self.paused_job = Some(error),
             Input::FilesDone { job, result } => {

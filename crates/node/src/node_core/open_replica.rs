@@ -15,6 +15,7 @@ use outrigger_replica::internals::{CoreOptions, HostFault, StoreLoad};
 use outrigger_wal::Micros;
 
 use super::application::LastDenial;
+use super::comparison_timer::ComparisonTimer;
 use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
@@ -62,6 +63,7 @@ pub(super) struct OpenReplica {
     pub(super) store: StoreWatch,
     pub(super) schema: SchemaWatch,
     pub(super) hash_comparison: Option<HashComparison>,
+    pub(super) comparison_timer: ComparisonTimer,
     pub(super) silent_voters: BTreeMap<VoterId, SilentVoter>,
     pub(super) join_denial: Option<LastDenial>,
     /// The addresses of the nodes that have asked this primary for a vote, and may need a partner.
@@ -143,6 +145,7 @@ impl NodeCore {
             store: StoreWatch::default(),
             schema: SchemaWatch::default(),
             hash_comparison: None,
+            comparison_timer: ComparisonTimer::new(self.now, self.options.compare_interval),
             silent_voters: BTreeMap::new(),
             join_denial: None,
             joiners: BTreeSet::new(),
@@ -262,6 +265,7 @@ impl NodeCore {
         self.watch_command_version();
         self.watch_application();
         self.watch_comparison();
+        self.watch_comparison_timer();
         self.watch_rebuild_need();
         self.forget_needless_fetch();
         self.watch_store();

@@ -4,7 +4,8 @@
 
 use outrigger_wal::Micros;
 
-use super::event::{Action, FileJob, Request, RequestId, Response};
+use super::copies::CopyRequest;
+use super::event::{Action, FileJob, ReplicaOrder, Request, RequestId, Response};
 use super::member_change::Change;
 use super::switchover::{IncomingSwitchover, Urgency};
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
@@ -18,6 +19,8 @@ pub(super) enum Pending {
     Init { deadline: Micros },
     Change(Change),
     TakeOver(IncomingSwitchover),
+    Copy(CopyRequest),
+    TryClone,
     ForcePrimary,
     Promise(CommandId),
     Leave,
@@ -26,7 +29,7 @@ pub(super) enum Pending {
 
 impl Pending {
     const fn needs_replica(&self) -> bool {
-        matches!(self, Self::Change(_) | Self::TakeOver(_))
+        matches!(self, Self::Change(_) | Self::TakeOver(_) | Self::Copy(_) | Self::TryClone)
     }
 }
 
@@ -58,7 +61,13 @@ impl NodeCore {
             Request::TakeOver => self.begin_incoming_switchover(id),
             Request::ForcePrimary(request) => self.begin_forced_recovery(id, request),
             Request::Skip(command) => self.begin_promise(id, *command),
+            Request::Copy(purpose) => self.begin_copy(id, purpose),
+            Request::TryClone => {
+                self.requests.insert(id, Pending::TryClone);
+                self.actions.push(Action::Replica(ReplicaOrder::TryClone { id }));
+            }
             Request::Leave => {
+                self.abandon_copies();
                 self.requests.insert(id, Pending::Leave);
                 self.begin_outgoing_switchover(Urgency::MustLeave);
             }
@@ -92,7 +101,14 @@ impl NodeCore {
             Some(Pending::Init { .. }) => self.poll_init(id),
             Some(Pending::Change(_)) => self.continue_change(id, answers),
             Some(Pending::TakeOver(_)) => self.continue_incoming_switchover(id),
-            Some(Pending::ForcePrimary | Pending::Promise(_) | Pending::Leave | Pending::Close)
+            Some(Pending::Copy(_)) => self.continue_copy(id, answers),
+            Some(
+                Pending::TryClone
+                | Pending::ForcePrimary
+                | Pending::Promise(_)
+                | Pending::Leave
+                | Pending::Close,
+            )
             | None => {}
         }
     }

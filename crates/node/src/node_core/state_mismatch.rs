@@ -82,6 +82,7 @@ impl NodeCore {
             }
             hash_comparison => {
                 *hash_comparison = Some(HashComparison::new(own));
+                open.comparison_timer.on_hashed(self.now, self.options.compare_interval);
                 self.survey(Task::Comparison);
             }
         }
@@ -176,14 +177,21 @@ fn other_builds(own: StateHash, nodes: &Survey) -> Vec<String> {
     others.map(|node| node.address.clone()).collect()
 }
 
+/// Returns how many equal hashes decide about a state.
+pub(super) fn majority_of(config: &ShardConfig) -> usize {
+    let replicas = config.replicas.iter().filter(|replica| !replica.kind.is_learner());
+
+    // One replica alone is no evidence against a learner.
+    (replicas.count() / 2 + 1).max(2)
+}
+
 /// Compares a hash with those of the replicas that are no learners.
 fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
     let replicas = config.replicas.iter().filter(|replica| !replica.kind.is_learner());
     let mut hashes: Vec<_> =
         replicas.map(|replica| find_instance(nodes, replica.instance)?.state_hash).collect();
 
-    // One replica alone is no evidence against a learner.
-    let majority = (hashes.len() / 2 + 1).max(2);
+    let majority = majority_of(config);
     hashes.retain(|hash| hash.is_none_or(|hash| hash.build == own.build));
 
     let comparable = hashes.iter().flatten().filter(|hash| hash.at == own.at);

@@ -259,7 +259,7 @@ impl NodeCore {
     }
 
     /// Returns the other members.
-    fn mirrors(&self) -> Vec<ReplicaInfo> {
+    pub(super) fn mirrors(&self) -> Vec<ReplicaInfo> {
         let config = self.replica().and_then(|replica| replica.config.as_ref());
         let replicas = config.into_iter().flat_map(|config| &config.replicas);
         replicas

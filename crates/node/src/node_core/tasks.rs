@@ -16,7 +16,7 @@ use super::description::{Description, Survey, anybody_at};
 use super::event::{Action, Question, Request, RequestId, Response};
 
 /// Pause before a request or a proposal is repeated.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Task {

@@ -77,6 +77,7 @@ impl Member {
             takeover: Duration::from_secs(1),
             write_timeout: Duration::from_secs(1),
             disk_probe_timeout: Duration::from_secs(1),
+            compare_interval: Duration::from_secs(3_600),
             random_values,
             rules: Rules::default(),
         };
@@ -100,6 +101,9 @@ impl Member {
             probe_delay: Duration::ZERO,
             asked_ago: Duration::ZERO,
             is_store_busy: false,
+            activity: super::Activity::Idle,
+            is_cloned: false,
+            build: 0,
             time_ahead: Duration::ZERO,
             retention: None,
             state_hash: None,

@@ -1,13 +1,14 @@
-//! Tests that an in-memory state has at most one clone at a time, and that snapshot verification
-//! never decodes a large map as a whole.
+//! Tests that an in-memory state has at most one clone at a time, that no clone is trusted, and that
+//! snapshot verification never decodes a large map as a whole.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 
 use outrigger_replica::StateStore;
 use outrigger_testkit::eventually;
 use outrigger_wal::{Lsn, Record, RecordFlag};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::entry::Stamp;
@@ -142,4 +143,108 @@ fn a_snapshot_of_a_large_map_is_read_back_with_two_entries_in_memory() {
 
     store.checkpoint().unwrap();
     assert_eq!(PEAK[1].load(SeqCst), 1_002);
+}
+
+/// Its clones share the counter, and its `Serialize` does not show the lock.
+#[derive(Default, Deserialize)]
+#[serde(from = "u64")]
+struct Shared {
+    count: Arc<AtomicU64>,
+    is_clone: bool,
+}
+
+/// Lets a test apply a command between a clone of [`Shared`] and the first look at that clone.
+static BEFORE_FIRST_LOOK: Mutex<Option<(mpsc::Sender<()>, mpsc::Receiver<()>)>> = Mutex::new(None);
+
+impl From<u64> for Shared {
+    fn from(count: u64) -> Self {
+        Self { count: Arc::new(count.into()), is_clone: false }
+    }
+}
+
+impl Clone for Shared {
+    fn clone(&self) -> Self {
+        Self { count: Arc::clone(&self.count), is_clone: true }
+    }
+}
+
+impl Serialize for Shared {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.is_clone
+            && let Some((cloned, applied)) = BEFORE_FIRST_LOOK.lock().take()
+        {
+            cloned.send(()).unwrap();
+            applied.recv().unwrap();
+        }
+        self.count.load(SeqCst).serialize(serializer)
+    }
+}
+
+impl StateMachine for Shared {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {
+        self.count.fetch_add(1, SeqCst);
+    }
+}
+
+/// The snapshot used to have the second command without its LSN, so a restart applied it twice.
+#[test]
+fn a_state_whose_clone_shares_its_contents_gets_right_snapshots_and_fingerprints() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::<Shared>::open(dir.path()).unwrap();
+    apply(&store);
+
+    let (cloned, has_cloned) = mpsc::channel();
+    let (applied, has_applied) = mpsc::channel();
+    *BEFORE_FIRST_LOOK.lock() = Some((cloned, has_applied));
+    std::thread::scope(|scope| {
+        scope.spawn(|| store.checkpoint().unwrap());
+        has_cloned.recv().unwrap();
+        apply(&store);
+        applied.send(()).unwrap();
+    });
+
+    let job = store.fingerprint().unwrap().unwrap();
+    apply(&store);
+    let after_two_commands = job.run().unwrap();
+    drop(store);
+
+    let store = MachineStore::<Shared>::open(dir.path()).unwrap();
+    assert_eq!(store.applied(), Lsn(20));
+    assert_eq!(store.read(|state| state.count.load(SeqCst)), Ok(2));
+    assert_eq!(fingerprint(&store), after_two_commands);
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Shelves {
+    name: u64,
+    #[serde(with = "super::large_map")]
+    books: HashMap<u64, u64>,
+}
+
+impl StateMachine for Shelves {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {
+        self.books = (0..100).map(|key| (key, key)).collect();
+    }
+}
+
+#[test]
+fn a_fingerprint_covers_the_entries_of_a_large_map_and_the_rest_but_not_their_order() {
+    let after = |change: fn(&mut Shelves)| {
+        let dir = tempfile::tempdir().unwrap();
+        let store = MachineStore::<Shelves>::open(dir.path()).unwrap();
+        apply(&store);
+        store.tamper(change);
+        fingerprint(&store)
+    };
+
+    let unchanged = after(|_| {});
+    assert_eq!(after(|_| {}), unchanged);
+    assert_ne!(after(|state| state.name = 1), unchanged);
+    assert_ne!(after(|state| state.books.extend([(7, 8)])), unchanged);
 }

@@ -5,7 +5,7 @@
 //! would then hold on to a clone's worth of memory.
 
 use std::sync::{Arc, mpsc};
-use std::thread::{JoinHandle, current};
+use std::thread::JoinHandle;
 
 use outrigger_replica::StoreError;
 use outrigger_replica::internals::catch_panic;
@@ -42,15 +42,8 @@ impl CloneThread {
         &self,
         job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.submit(job).wait()
-    }
-
-    /// Starts a job after the earlier ones.
-    pub(super) fn submit<T: Send + 'static>(
-        &self,
-        job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-    ) -> Outcome<T> {
-        self.queue(self.unfinished.lock(), job)
+        let outcome = self.queue(self.unfinished.lock(), job);
+        outcome.wait()
     }
 
     /// Starts a job at once, or returns `None` if the thread has another one.
@@ -94,10 +87,7 @@ impl Drop for CloneThread {
     /// Waits for the last clone, so that it does not exist beside the state that is opened next.
     fn drop(&mut self) {
         self.jobs.send(None).ok();
-
-        // A job that reads the log may be the last to let go of the replica, and so of its store.
-        let is_other = |thread: &mut JoinHandle<()>| thread.thread().id() != current().id();
-        if let Some(thread) = self.thread.take_if(is_other) {
+        if let Some(thread) = self.thread.take() {
             thread.join().ok();
         }
     }

@@ -41,8 +41,6 @@ pub struct ApplyContext {
     /// applies it. So a command that is written after a node has become
     /// [ready](crate::Readiness::Ready) is no replay there, unless the node restarts or is rebuilt
     /// first.
-    ///
-    /// A primary with a large state also replays commands on a copy of it, for its snapshots.
     pub is_replay: bool,
 }
 

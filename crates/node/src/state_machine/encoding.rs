@@ -40,18 +40,21 @@ pub(super) struct Original {
 }
 
 impl Original {
-    /// Decodes the state, as [`decode_state`], and checks that it is the one that was encoded.
+    /// Decodes the state, as [`decode_state`], and checks that it is the one that was encoded, and
+    /// that `is_right` accepts it.
+    ///
     /// Returns how its bytes must be written so that older releases can read it too.
     pub(super) fn read_back<T: Serialize + DeserializeOwned>(
         self,
         encoded: impl Read,
         max_string_bytes: u64,
+        is_right: &dyn Fn(&T) -> bool,
     ) -> Result<ByteSequences, StateError> {
         let (copy, left_out) = abridged(|| decode::<Complete<T>>(encoded, max_string_bytes));
         let Complete { state, has_buffered_run, .. } = copy?;
         let decoded =
             Self { fingerprint: unordered_fingerprint(&state).map_err(invalid)?, left_out };
-        if decoded == self {
+        if decoded == self && is_right(&state) {
             return Ok(if has_buffered_run { ByteSequences::Plain } else { ByteSequences::Runs });
         }
 
@@ -240,7 +243,7 @@ pub fn copy_through_snapshot<S: Serialize + DeserializeOwned>(state: &S) -> Resu
     let copy = || {
         let mut encoded = Vec::new();
         let original = encode_state(state, ByteSequences::Runs, &mut encoded)?;
-        original.read_back::<S>(&*encoded, encoded.len() as u64)?;
+        original.read_back::<S>(&*encoded, encoded.len() as u64, &|_| true)?;
         decode_state(&*encoded, encoded.len() as u64)
     };
     copy().map_err(|error| StoreError::UnreadableSnapshot { reason: error.to_string() })

@@ -1,39 +1,59 @@
-//! State machines that the node keeps in memory, copies for slow work, and saves in one file.
+//! State machines that the node keeps in memory, clones for slow work, and saves in one file.
 //!
-//! A copy is usually a clone, for which commands wait. If the state is large, a primary with mirrors
-//! uses a [`ReplayedCopy`] instead. It saves that copy as its snapshot. A comparison has to see the
-//! live state, so for that the two change places: commands go on with the copy, and the state that
-//! they have left is hashed.
+//! Commands wait for a clone, so a primary whose clones are slow takes [a mirror's
+//! snapshot](MirrorSnapshots) instead.
+//!
+//! A clone may share its contents with the live state, as with `Arc<Mutex<_>>`, and then changes
+//! with later commands. No type shows that, so a clone is never trusted: the live state is hashed
+//! while commands wait, except for the entries of its [large maps](large_map).
 
 use std::fs::File;
-use std::io::BufReader;
+use std::io::{self, BufReader, Write};
+use std::marker::PhantomData;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use outrigger_replica::{FingerprintJob, Replica, Snapshot, StoreError};
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::{DiskError, Lsn, Record};
-use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
-use serde::{Deserialize, Serialize};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use serde::{Deserialize, Serialize, Serializer};
 
-use super::clone_cost::is_small;
-use super::clone_thread::{CloneThread, Outcome};
+use super::clone_thread::CloneThread;
 use super::encoding::decode_stored_state;
-use super::fingerprint::fingerprint;
+use super::fingerprint::{fingerprint, unordered_fingerprint};
 use super::history::History;
 use super::layout::LayoutFile;
-use super::replayed_copy::{CommandLog, ReplayedCopy};
 use super::snapshot_file::{Checked, SnapshotFile};
-use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
-use super::{CommandCodec, ReplicatedState, StateMachine};
+use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore, StickyError};
+use super::{CommandCodec, ReplicatedState, StateMachine, large_map};
 
 /// How long commands wait for readers at least, before they go on with a clone of the state.
 const READER_PATIENCE: Duration = Duration::from_millis(10);
-/// A clone that keeps commands waiting for longer than this is reported, and avoided from then on.
-const SLOW_CLONE: Duration = Duration::from_millis(50);
-/// The most log that is replayed while commands wait, when a comparison finds a copy prepared.
-const MAX_LAG_BYTES: u64 = 64 << 20;
+/// Writers should not wait longer than this for a clone.
+const SLOW_CLONE: Duration = Duration::from_millis(20);
+/// One clone may be slow only because its thread was not scheduled.
+const SLOW_CLONES_IN_A_ROW: u32 = 2;
+
+/// A store whose commands wait while its state is cloned.
+pub trait ClonedStore: Send + Sync {
+    /// Lets the store take the snapshots of its group's mirrors.
+    fn set_mirrors(&self, mirrors: Box<dyn MirrorSnapshots>);
+
+    /// Returns whether writers would notice a clone. Unless the latest clones were slow, this tries
+    /// one, because a single command can make a state large.
+    fn is_clone_slow(&self) -> bool;
+}
+
+/// The mirrors, as a source of snapshots for their primary.
+pub trait MirrorSnapshots: Send + Sync {
+    /// Offers a snapshot with all commands up to `applied`; `None` if the store has to clone.
+    fn offer(&self, applied: Lsn) -> Option<FetchSnapshot<'_>>;
+}
+
+/// Writes the file of a mirror's snapshot, and fails unless a majority has confirmed its state.
+pub(crate) type FetchSnapshot<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'a>;
 
 /// A [`StateStore`](outrigger_replica::StateStore) that holds a [`StateMachine`] in memory.
 ///
@@ -50,26 +70,11 @@ pub(super) struct State<S> {
 
 pub struct InMemory<S> {
     file: Arc<SnapshotFile>,
-    copies: Arc<Copies<S>>,
     clones: CloneThread,
-}
-
-/// What decides how a state is copied.
-struct Copies<S> {
-    log: OnceLock<CommandLog>,
-    was_clone_slow: AtomicBool,
-    for_comparison: Mutex<Prepared<S>>,
-}
-
-/// What the primary has prepared for the next comparison.
-#[derive(Default)]
-enum Prepared<S> {
-    #[default]
-    Nothing,
-    /// The state is to be cloned.
-    Clone,
-    /// It counts as the one clone, so whoever needs another takes it away first.
-    Copy(Box<ReplayedCopy<S>>),
+    /// How many of the latest clones were slow.
+    slow_clones: Arc<AtomicU32>,
+    mirrors: OnceLock<Box<dyn MirrorSnapshots>>,
+    machine: PhantomData<fn() -> S>,
 }
 
 pub struct Current<S> {
@@ -89,12 +94,13 @@ impl<S: StateMachine> MachineStore<S> {
         let file = Arc::new(SnapshotFile::open(dir, S::STATE_VERSION)?);
         let (checked, State { machine, history }) = file.load()?.unwrap_or_default();
 
-        let copies = Arc::new(Copies {
-            log: OnceLock::new(),
-            was_clone_slow: AtomicBool::new(false),
-            for_comparison: Mutex::default(),
-        });
-        let kind = InMemory { file, copies, clones: CloneThread::start()? };
+        let kind = InMemory {
+            file,
+            clones: CloneThread::start()?,
+            slow_clones: Arc::default(),
+            mirrors: OnceLock::new(),
+            machine: PhantomData,
+        };
         let machine = Arc::new(RwLock::new(machine));
         let current = Current { machine, clone_time: Duration::ZERO };
         Self::new(kind, current, history, saved(checked), layouts)
@@ -120,34 +126,6 @@ impl<S: StateMachine> MachineStore<S> {
         change(&mut self.live.write().value.machine.write());
     }
 
-    pub(super) fn attach_log(&self, replica: &Replica) {
-        self.kind.copies.log.get_or_init(|| CommandLog(replica.downgrade()));
-    }
-
-    /// As [`ReplicatedState::prepare_fingerprint`].
-    pub(super) fn prepare_fingerprint(&self) -> bool {
-        if !matches!(*self.kind.copies.for_comparison.lock(), Prepared::Nothing) {
-            return true;
-        }
-
-        let live = Arc::clone(&self.live);
-        let copies = Arc::clone(&self.kind.copies);
-        let file = Arc::clone(&self.kind.file);
-        self.kind.clones.try_start(move || {
-            // ORDER: set first, so that a panic in the embedder's code is not repeated for ever.
-            *copies.for_comparison.lock() = Prepared::Clone;
-
-            let applied = || live.read().progress.applied;
-            if let Some(copy) =
-                copies.replayed(&live, &file, |copy, log| copy.catch_up(log, applied))
-            {
-                *copies.for_comparison.lock() = Prepared::Copy(Box::new(copy));
-            }
-            Ok(())
-        });
-        false
-    }
-
     /// Saves the state in the CBOR file `from` as the snapshot at `at` in `dir`.
     pub(super) fn import(from: &Path, dir: &Path, at: Lsn) -> Result<(), StoreError> {
         let file = File::open(from).map_err(|error| DiskError::of_open(from, "opening", &error))?;
@@ -160,94 +138,154 @@ impl<S: StateMachine> MachineStore<S> {
     }
 }
 
-fn job_of(hashing: Outcome<u64>) -> FingerprintJob {
-    FingerprintJob::new(move |hasher| hasher.add(hashing.wait()?.to_le_bytes()))
+impl<S: StateMachine> ClonedStore for MachineStore<S> {
+    fn set_mirrors(&self, mirrors: Box<dyn MirrorSnapshots>) {
+        self.kind.mirrors.get_or_init(|| mirrors);
+    }
+
+    fn is_clone_slow(&self) -> bool {
+        while self.kind.slow_clones.load(Ordering::Relaxed) < SLOW_CLONES_IN_A_ROW {
+            let source = CloneSource::of(self);
+            let was_quick = self.kind.clones.run(move || {
+                drop(source.clone_state()?);
+                Ok(source.slow_clones.load(Ordering::Relaxed) == 0)
+            });
+
+            // A state that cannot be saved is best left to the primary, which then reports that.
+            if was_quick.unwrap_or(true) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// What the [`CloneThread`] needs of a store.
+struct CloneSource<S> {
+    live: Arc<RwLock<Live<Current<S>>>>,
+    failure: StickyError,
+    slow_clones: Arc<AtomicU32>,
+}
+
+struct Cloned<S> {
+    state: State<S>,
+    applied: Lsn,
+    /// The [`outline`] that the live state had.
+    outline: u64,
+}
+
+impl<S: StateMachine> CloneSource<S> {
+    fn of(store: &MachineStore<S>) -> Self {
+        Self {
+            live: Arc::clone(&store.live),
+            failure: store.failure.clone(),
+            slow_clones: Arc::clone(&store.kind.slow_clones),
+        }
+    }
+
+    fn clone_state(&self) -> Result<Cloned<S>, StoreError> {
+        let live = self.live.read();
+        self.failure.check()?;
+
+        let began = Instant::now();
+        let original = live.value.machine.read();
+        let outline = outline(&*original)?;
+        let machine = original.clone();
+        let Progress { history, applied } = live.progress.clone();
+
+        if began.elapsed() > SLOW_CLONE {
+            self.slow_clones.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.slow_clones.store(0, Ordering::Relaxed);
+        }
+        Ok(Cloned { state: State { machine, history }, applied, outline })
+    }
+
+    fn save(&self, file: &SnapshotFile) -> Result<Checked, StoreError> {
+        let Cloned { state, applied, outline: original } = self.clone_state()?;
+        let is_original = |copy: &State<S>| outline(&copy.machine) == Ok(original);
+        match file.save_as(applied, state, &is_original) {
+            // The clone may have changed with the live state, so that one decides.
+            Err(StoreError::UnreadableSnapshot { .. }) => self.save_live_state(file),
+            saved => saved,
+        }
+    }
+
+    /// Commands wait while the state is encoded, but not while it is read back.
+    fn save_live_state(&self, file: &SnapshotFile) -> Result<Checked, StoreError> {
+        let live = self.live.read();
+        self.failure.check()?;
+
+        let Progress { history, applied } = live.progress.clone();
+        let state = State { machine: LockedMachine(live), history };
+        file.save_as::<State<S>>(applied, state, &|_| true)
+    }
+}
+
+/// Encodes as the live state, to which no command is applied until this is dropped.
+struct LockedMachine<'a, S>(RwLockReadGuard<'a, Live<Current<S>>>);
+
+impl<S: Serialize> Serialize for LockedMachine<'_, S> {
+    fn serialize<T: Serializer>(&self, serializer: T) -> Result<T::Ok, T::Error> {
+        self.0.value.machine.read().serialize(serializer)
+    }
+}
+
+/// Hashes a state without the entries of its large maps, in a way that survives a snapshot.
+fn outline(machine: &impl Serialize) -> Result<u64, StoreError> {
+    let (hash, _) = large_map::without_entries(|| unordered_fingerprint(machine));
+    hash.map_err(|error| StoreError::UnreadableSnapshot { reason: error.to_string() })
+}
+
+fn hash_entries(machine: &impl Serialize) -> Result<u64, StoreError> {
+    let (walked, hash) = large_map::hashing_entries(|| fingerprint(machine));
+    walked.map(|_| hash).map_err(StoreError::other)
+}
+
+fn job_of(hash: u64) -> FingerprintJob {
+    FingerprintJob::new(move |hasher| hasher.add(hash.to_le_bytes()))
 }
 
 const fn saved(Checked { at, bytes, .. }: Checked) -> Saved {
     Saved { at, bytes, written_bytes: bytes }
 }
 
-impl<S: StateMachine> Copies<S> {
-    fn take_prepared(&self) -> Option<ReplayedCopy<S>> {
-        let mut prepared = self.for_comparison.lock();
-        match std::mem::take(&mut *prepared) {
-            Prepared::Copy(copy) => Some(*copy),
-            other => {
-                *prepared = other;
-                None
-            }
-        }
-    }
-
-    /// Returns a copy that `replay` has brought up to date, or `None` if the state is to be cloned.
-    fn replayed(
-        &self,
-        live: &RwLock<Live<Current<S>>>,
-        file: &SnapshotFile,
-        replay: impl FnOnce(&mut ReplayedCopy<S>, &CommandLog) -> Result<(), StoreError>,
-    ) -> Option<ReplayedCopy<S>> {
-        let prepared = self.take_prepared();
-        let log = self.log.get().filter(|log| log.of_primary_with_mirrors().is_some())?;
-        if !self.was_clone_slow.load(Ordering::Relaxed)
-            && is_small(&*live.read().value.machine.read())
-        {
-            return None;
-        }
-
-        let copy = prepared.map_or_else(|| ReplayedCopy::load(file), Ok);
-        let copy = copy.and_then(|mut copy| replay(&mut copy, log).map(|()| copy));
-        copy.inspect_err(|error| tracing::warn!(%error, "cannot copy the state from its snapshot and the log; cloning it instead")).ok()
-    }
-
-    fn clone_of(&self, machine: &S) -> S {
-        drop(self.take_prepared());
-        let began = Instant::now();
-        let clone = machine.clone();
-
-        let took = began.elapsed();
-        if took > SLOW_CLONE && !self.was_clone_slow.swap(true, Ordering::Relaxed) {
-            tracing::info!(
-                ?took,
-                "commands have waited on this node while its state was cloned; only the primary of \
-                 several replicas avoids that"
-            );
-        }
-        clone
-    }
-}
-
 impl<S: StateMachine> InMemory<S> {
-    /// Lets commands go on with the prepared copy, and hashes the state that they have left.
-    fn hash_behind_copy(store: &MachineStore<S>) -> Option<Outcome<u64>> {
-        let Self { copies, clones, .. } = &store.kind;
-        let Prepared::Copy(mut copy) = std::mem::take(&mut *copies.for_comparison.lock()) else {
-            return None;
+    /// Returns `None` if the state has to be cloned.
+    fn take_mirrors_snapshot(store: &MachineStore<S>) -> Result<Option<Checked>, StoreError> {
+        let mirrors = store.kind.mirrors.get();
+        let Some(fetch) = mirrors.and_then(|mirrors| mirrors.offer(store.applied())) else {
+            return Ok(None);
         };
 
-        // A copy is stale if a failover has lost the mark for which it was prepared.
-        let at = store.live.read().progress.applied;
-        let log = copies.log.get().filter(|_| at.since(copy.applied()) <= MAX_LAG_BYTES);
-        if log.is_none_or(|log| copy.replay(log, at).is_err()) {
-            // Even dropping a large state takes long.
-            clones.submit(move || {
-                drop(copy);
-                Ok(())
-            });
-            return None;
-        }
+        // A restart would otherwise skip commands, or need log that has been recycled.
+        let fits = |at| (store.checkpointed()..=store.applied()).contains(&at);
+        store.kind.file.adopt(fetch, fits)
+    }
 
-        let State { machine, history } = copy.state;
-        let machine = Arc::new(RwLock::new(machine));
-        let left = std::mem::replace(&mut store.live.write().value.machine, machine);
-        Some(clones.submit(move || {
-            drop(history);
-            let hash = fingerprint(&*left.read()).map_err(StoreError::other);
+    /// Returns the job that hashes the entries of the large maps, for which commands do not wait.
+    fn job_with_entries(
+        store: &MachineStore<S>,
+        machine: &Arc<RwLock<S>>,
+        outline: u64,
+    ) -> Result<FingerprintJob, StoreError> {
+        let original = Arc::clone(machine);
+        let (cloned, has_cloned) = mpsc::channel();
+        let hashing = store.kind.clones.try_start(move || {
+            let clone = original.read().clone();
+            cloned.send(()).ok();
+            hash_entries(&clone)
+        });
 
-            // The old state counts as the clone until its last reader has left.
-            drop(std::mem::take(&mut *left.write()));
-            hash
-        }))
+        let Some(hashing) = hashing else {
+            // Commands wait for this pass, which is shorter than a snapshot. If the round were left
+            // out instead, a replica with slow readers or long snapshots might never be compared.
+            return Ok(job_of(outline ^ hash_entries(&*machine.read())?));
+        };
+
+        // If the clone has panicked, the job reports that.
+        has_cloned.recv().ok();
+        Ok(FingerprintJob::new(move |hasher| hasher.add((outline ^ hashing.wait()?).to_le_bytes())))
     }
 
     /// Makes sure that nobody reads the live state, by waiting or by going on with a clone. Waiting
@@ -266,9 +304,8 @@ impl<S: StateMachine> InMemory<S> {
             let slot = Arc::new(Mutex::new(None));
             let slot_of_job = Arc::clone(&slot);
             let (cloned, has_cloned) = mpsc::channel();
-            let copies = Arc::clone(&self.copies);
             let job = self.clones.try_start(move || {
-                *slot_of_job.lock() = Some(copies.clone_of(&old.read()));
+                *slot_of_job.lock() = Some(old.read().clone());
                 cloned.send(()).ok();
 
                 // The old state counts as the clone until its last reader has left.
@@ -314,59 +351,34 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
         Ok(())
     }
 
-    /// The work is done on the [`CloneThread`], once no other clone exists.
+    /// A clone is made on the [`CloneThread`], once no other exists.
     fn save(store: &MachineStore<S>) -> Result<Saved, StoreError> {
-        let live = Arc::clone(&store.live);
-        let failure = store.failure.clone();
+        if let Some(checked) = Self::take_mirrors_snapshot(store)? {
+            return Ok(saved(checked));
+        }
+
+        let source = CloneSource::of(store);
         let file = Arc::clone(&store.kind.file);
-        let copies = Arc::clone(&store.kind.copies);
-
-        store.kind.clones.run(move || {
-            let at = live.read().progress.applied;
-            failure.check()?;
-            if let Some(copy) = copies.replayed(&live, &file, |copy, log| copy.replay(log, at)) {
-                return file.save(copy.applied(), copy.state).map(saved);
-            }
-
-            let live = live.read();
-            failure.check()?;
-            let machine = copies.clone_of(&live.value.machine.read());
-            let Progress { history, applied } = live.progress.clone();
-            drop(live);
-
-            file.save(applied, State { machine, history }).map(saved)
-        })
+        store.kind.clones.run(move || source.save(&file).map(saved))
     }
 
     /// Only the embedder's state counts. The remembered replies are encoded bytes, which may differ
     /// harmlessly in the order of a `HashMap`.
     fn fingerprint(store: &MachineStore<S>) -> Result<Option<FingerprintJob>, StoreError> {
         store.failure.check()?;
-        if let Some(hashing) = store.maintenance.run(|| Self::hash_behind_copy(store)) {
-            return Ok(Some(job_of(hashing)));
-        }
-
         let live = store.live.read();
-        let machine = Arc::clone(&live.value.machine);
-        let copies = Arc::clone(&store.kind.copies);
-        let (cloned, has_cloned) = mpsc::channel();
-        let hashing = store.kind.clones.try_start(move || {
-            let clone = copies.clone_of(&machine.read());
-            cloned.send(()).ok();
-            fingerprint(&clone).map_err(StoreError::other)
-        });
+        let machine = &live.value.machine;
 
-        let Some(hashing) = hashing else {
-            // Commands wait for this pass, which is shorter than a snapshot. If the round were left
-            // out instead, a replica with slow readers or long snapshots might never be compared.
-            let hash = store.maintenance.run(|| fingerprint(&*live.value.machine.read()));
-            let hash = hash.map_err(StoreError::other)?;
-            return Ok(Some(FingerprintJob::new(move |hasher| hasher.add(hash.to_le_bytes()))));
-        };
-
-        // If the clone has panicked, the job reports that.
-        store.maintenance.run(|| has_cloned.recv().ok());
-        Ok(Some(job_of(hashing)))
+        store.maintenance.run(|| {
+            let (outline, has_large_maps) =
+                large_map::without_entries(|| fingerprint(&*machine.read()));
+            let outline = outline.map_err(StoreError::other)?;
+            if has_large_maps {
+                Self::job_with_entries(store, machine, outline).map(Some)
+            } else {
+                Ok(Some(job_of(outline)))
+            }
+        })
     }
 
     fn retain_from(_: &MachineStore<S>, value: &Current<S>) -> Option<Lsn> {

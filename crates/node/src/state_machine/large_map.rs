@@ -5,9 +5,10 @@
 //! is verified entry by entry instead: each entry is decoded from the file, compared, and dropped.
 //! The field is encoded like any other map, so you can add the attribute to an existing state.
 //!
-//! By using the attribute, you guarantee two things that the node can no longer verify:
+//! By using the attribute, you guarantee three things that the node can no longer verify:
 //!
 //! - The map keeps every entry that has a distinct key. A bounded cache, for example, does not.
+//! - A clone of the map keeps its entries as they were, so they contain no shared `Mutex` or atomic.
 //! - The types that contain the field do not inspect or transform the map while they are
 //!   deserialized, because during verification the map has only one entry. A derived `Deserialize`
 //!   without `from`, `try_from` or `untagged` meets this requirement.
@@ -20,13 +21,19 @@ use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::encoding::decode_state;
-use super::fingerprint::unordered_fingerprint;
+use super::fingerprint::{fingerprint, unordered_fingerprint};
 
 thread_local! {
     /// Within [`abridged`], the sum of the fingerprints of the entries that were left out.
     static LEFT_OUT: Cell<Option<u64>> = const { Cell::new(None) };
-    /// Whether this thread is within [`emptied`].
-    static IS_EMPTIED: Cell<bool> = const { Cell::new(false) };
+    static OMISSION: Cell<Option<Omission>> = const { Cell::new(None) };
+}
+
+/// What becomes of the entries while large maps are encoded as nothing.
+#[derive(Clone, Copy)]
+enum Omission {
+    Skipped { has_met_map: bool },
+    Hashed { sum: u64 },
 }
 
 /// Encodes the entries of a map.
@@ -40,9 +47,20 @@ where
     V: Serialize + 'a,
     S: Serializer,
 {
-    if IS_EMPTIED.get() {
+    // It is taken, so that the maps inside these entries stay whole.
+    if let Some(mut omission) = OMISSION.take() {
+        match &mut omission {
+            Omission::Skipped { has_met_map } => *has_met_map = true,
+            Omission::Hashed { sum } => {
+                for entry in map {
+                    *sum = sum.wrapping_add(fingerprint(&entry).map_err(ser::Error::custom)?);
+                }
+            }
+        }
+        OMISSION.set(Some(omission));
         return serializer.serialize_unit();
     }
+
     let Some(mut left_out) = LeftOut::take() else { return serializer.collect_map(map) };
 
     let mut first = None;
@@ -117,20 +135,32 @@ pub(super) fn abridged<T>(work: impl FnOnce() -> T) -> (T, u64) {
     (done, LEFT_OUT.get().unwrap_or_default())
 }
 
-/// Runs `work`, in which each large map is encoded as nothing.
-pub(super) fn emptied<T>(work: impl FnOnce() -> T) -> T {
+/// Runs `work`, in which each large map is encoded as nothing. Also returns whether there was one.
+pub(super) fn without_entries<T>(work: impl FnOnce() -> T) -> (T, bool) {
     let _scope = Scope;
-    IS_EMPTIED.set(true);
-    work()
+    OMISSION.set(Some(Omission::Skipped { has_met_map: false }));
+    let done = work();
+    (done, matches!(OMISSION.get(), Some(Omission::Skipped { has_met_map: true })))
 }
 
-/// Ends either mode after a panic too, because the thread goes on to write snapshots.
+/// As [`without_entries`], but also returns a fingerprint of the entries.
+pub(super) fn hashing_entries<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let _scope = Scope;
+    OMISSION.set(Some(Omission::Hashed { sum: 0 }));
+    let done = work();
+    match OMISSION.get() {
+        Some(Omission::Hashed { sum }) => (done, sum),
+        _ => (done, 0),
+    }
+}
+
+/// Ends each mode after a panic too, because the thread goes on to write snapshots.
 struct Scope;
 
 impl Drop for Scope {
     fn drop(&mut self) {
         LEFT_OUT.set(None);
-        IS_EMPTIED.set(false);
+        OMISSION.set(None);
     }
 }
 

@@ -3,7 +3,6 @@
 
 pub(crate) mod appender;
 mod byte_runs;
-mod clone_cost;
 #[cfg(test)]
 mod clone_tests;
 mod clone_thread;
@@ -37,7 +36,6 @@ mod maintenance;
 pub(crate) mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
-mod replayed_copy;
 mod replies;
 mod skips;
 mod snapshot_file;
@@ -71,6 +69,7 @@ pub(crate) use file_snapshot::Listing;
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
 pub(crate) use file_snapshot::{check_import, copy_files};
 pub(crate) use in_memory::MachineStore;
+pub(crate) use in_memory::{ClonedStore, FetchSnapshot, MirrorSnapshots};
 pub use layout::CommandLayout;
 pub(crate) use layout::{LayoutMismatch, forget_layouts};
 pub use on_disk::{
@@ -80,6 +79,7 @@ pub use on_disk::{
 pub(crate) use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 pub use skips::{CommandFilter, CommandId, FailedCommand};
+pub(crate) use snapshot_file::FILE as SNAPSHOT_FILE;
 
 /// A state in memory that changes only by commands.
 ///
@@ -87,10 +87,8 @@ pub use skips::{CommandFilter, CommandId, FailedCommand};
 /// the state and the command alone. It must not read a clock, draw random numbers, or depend on the
 /// order of a `HashMap`. [`ApplyContext`] has a time that is the same on all replicas.
 ///
-/// Snapshots are encoded from a copy, in the background. That is a clone, except on a primary with a
-/// large state, which [replays](ApplyContext::is_replay) the commands on its previous snapshot so
-/// that no write has to wait. A snapshot is CBOR, with fields and variants stored by name, and it
-/// replaces the previous one only after it was read back unchanged.
+/// Snapshots are encoded from a clone, in the background. A snapshot is CBOR, with fields and
+/// variants stored by name, and it replaces the previous one only after it was read back unchanged.
 ///
 /// ```
 /// # use outrigger_node::StateMachine;
@@ -252,15 +250,10 @@ pub trait ReplicatedState: 'static {
         None
     }
 
-    /// Lets the store read the log of the replica that drives it.
+    /// Returns the store, if commands wait while it clones its state.
     #[doc(hidden)]
-    fn attach_log(_: &Self::Store, _: &Replica) {}
-
-    /// Returns whether the store is prepared for the fingerprint that its primary is about to
-    /// request. If not, it has begun to prepare, and is [busy](StateStore::is_busy) until it is done.
-    #[doc(hidden)]
-    fn prepare_fingerprint(_: &Self::Store) -> bool {
-        true
+    fn cloned(_: &Self::Store) -> Option<&dyn ClonedStore> {
+        None
     }
 
     /// Returns `None` while the store is being reopened.
@@ -334,12 +327,8 @@ impl<S: StateMachine> ReplicatedState for S {
         store.lock = Some(lock);
     }
 
-    fn attach_log(store: &MachineStore<S>, replica: &Replica) {
-        store.attach_log(replica);
-    }
-
-    fn prepare_fingerprint(store: &MachineStore<S>) -> bool {
-        store.prepare_fingerprint()
+    fn cloned(store: &MachineStore<S>) -> Option<&dyn ClonedStore> {
+        Some(store)
     }
 
     fn reader(_: &Arc<Self::Store>, _: &Replica) -> Option<()> {

@@ -37,8 +37,9 @@ use super::encoding::{
     longest_string,
 };
 use super::file_snapshot::SnapshotDir;
+use super::in_memory::FetchSnapshot;
 
-pub(super) const FILE: &str = "snapshot";
+pub(crate) const FILE: &str = "snapshot";
 /// The snapshot that is being written, or the spare file into which the next one will be.
 const NEW_FILE: &str = "snapshot-new";
 /// A second name of the snapshot, which keeps its file while it is replaced.
@@ -122,21 +123,57 @@ impl SnapshotFile {
         at: Lsn,
         state: T,
     ) -> Result<Checked, StoreError> {
-        // The state is all in memory, so it outlives even the removal of its directory.
-        make_dir(&self.dir)?;
+        self.save_as::<T>(at, state, &|_| true)
+    }
 
-        let new = self.dir.join(NEW_FILE);
-        if self.may_be_read(&new) {
-            remove_all(&new)?;
-        }
-
-        let checked = self.write_and_read_back(&new, at, state).inspect_err(|_| {
+    /// As [`Self::save`], for a state that is read back as a `T` which `is_right` has to accept. The
+    /// state is dropped as soon as it is encoded.
+    pub(super) fn save_as<T: Serialize + DeserializeOwned>(
+        &self,
+        at: Lsn,
+        state: impl Serialize,
+        is_right: &dyn Fn(&T) -> bool,
+    ) -> Result<Checked, StoreError> {
+        let new = self.new_file()?;
+        let checked = self.write_and_read_back(&new, at, state, is_right).inspect_err(|_| {
             // A file that stays only takes space, and the caller needs the first error.
             fs::remove_file(&new).ok();
         })?;
 
         self.swap_with(&new)?;
         Ok(checked)
+    }
+
+    /// Replaces the snapshot with that of a mirror, if its LSN `fits`. It is durable when this
+    /// returns. With `None` nothing has changed.
+    ///
+    /// The mirror has decoded the file with the same program, so its checksum is proof enough here.
+    pub(super) fn adopt(
+        &self,
+        fetch: FetchSnapshot<'_>,
+        fits: impl FnOnce(Lsn) -> bool,
+    ) -> Result<Option<Checked>, StoreError> {
+        let new = self.new_file()?;
+        let receive = || {
+            let mut file = NewFile::open(&new)?;
+            fetch(&mut file)?;
+            file.finish()
+        };
+
+        let received = receive().map_err(StoreError::other);
+        match received.and_then(|()| Reader::open(&new)?.finish()) {
+            Ok(checked) if checked.state_version == self.state_version && fits(checked.at) => {
+                self.swap_with(&new)?;
+                return Ok(Some(checked));
+            }
+            Ok(Checked { at, .. }) => {
+                tracing::info!(%at, "a mirror's snapshot does not fit; cloning the state instead");
+            }
+            Err(error) => {
+                tracing::info!(%error, "cannot take a mirror's snapshot; cloning the state instead");
+            }
+        }
+        Ok(None)
     }
 
     /// Verifies the checksum, as [`StateStore::verify`](outrigger_replica::StateStore::verify).
@@ -173,6 +210,18 @@ impl SnapshotFile {
         Ok(Some(Snapshot::new(at, vec![StoreFile { name: FILE.to_owned(), source }], dir)))
     }
 
+    /// Returns the path for the next snapshot, whose file may be overwritten.
+    fn new_file(&self) -> Result<PathBuf, StoreError> {
+        // The state is all in memory, so it outlives even the removal of its directory.
+        make_dir(&self.dir)?;
+
+        let new = self.dir.join(NEW_FILE);
+        if self.may_be_read(&new) {
+            remove_all(&new)?;
+        }
+        Ok(new)
+    }
+
     /// Returns whether somebody may still read the snapshot that the spare file has held.
     fn may_be_read(&self, spare: &Path) -> bool {
         // ORDER: the readers first, because one of them may be about to link the file.
@@ -205,7 +254,8 @@ impl SnapshotFile {
         &self,
         path: &Path,
         at: Lsn,
-        state: T,
+        state: impl Serialize,
+        is_right: &dyn Fn(&T) -> bool,
     ) -> Result<Checked, StoreError> {
         let sequences = *self.sequences.lock();
         let original =
@@ -222,7 +272,7 @@ impl SnapshotFile {
         let unreadable =
             |error: StateError| StoreError::UnreadableSnapshot { reason: error.to_string() };
         let read_back =
-            |body: &mut BufReader<Contents>, bytes, _| original.read_back::<T>(body, bytes);
+            |body: &mut BufReader<Contents>, bytes, _| original.read_back(body, bytes, is_right);
         let (checked, needed) = read_state(path, self.state_version, read_back)?;
         if needed.map_err(unreadable)? == ByteSequences::Runs || sequences == ByteSequences::Plain {
             return Ok(checked);
@@ -232,7 +282,8 @@ impl SnapshotFile {
         *self.sequences.lock() = ByteSequences::Plain;
         let (_, state) =
             read_state(path, self.state_version, |body, bytes, _| decode_state(body, bytes))?;
-        self.write_and_read_back::<T>(path, at, state.map_err(unreadable)?)
+        let state: T = state.map_err(unreadable)?;
+        self.write_and_read_back(path, at, state, is_right)
     }
 
     fn write_error(&self, cause: &io::Error) -> StoreError {
@@ -247,23 +298,14 @@ fn write(
     sequences: ByteSequences,
     state: &impl Serialize,
 ) -> Result<Original, StateError> {
-    let file = private_options().open(path).map_err(|cause| {
-        io::Error::from(DiskError::of_open(path, "writing the snapshot", &cause))
-    })?;
-    let file = NewFile { file, checksum: Xxh3::new(), unsynced_bytes: 0 };
-    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, NewFile::open(path)?);
     writer.write_all(&[&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat())?;
     writer.write_all(&state_version.to_le_bytes())?;
     let original = encode_state(state, sequences, &mut writer)?;
 
-    let NewFile { mut file, checksum, .. } = writer.into_inner().map_err(io::Error::from)?;
-    file.write_all(&checksum.digest128().to_le_bytes())?;
-    let bytes = file.stream_position()?;
-    file.set_len(bytes)?;
-    file.sync_data()?;
-
-    // The page cache proves nothing about the device. If this hint is ignored, the cache is read.
-    evict(&file, 0..bytes);
+    let mut new = writer.into_inner().map_err(io::Error::from)?;
+    new.file.write_all(&new.checksum.digest128().to_le_bytes())?;
+    new.finish()?;
     Ok(original)
 }
 
@@ -271,6 +313,26 @@ struct NewFile {
     file: File,
     checksum: Xxh3,
     unsynced_bytes: usize,
+}
+
+impl NewFile {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = private_options().open(path);
+        let file =
+            file.map_err(|cause| DiskError::of_open(path, "writing the snapshot", &cause))?;
+        Ok(Self { file, checksum: Xxh3::new(), unsynced_bytes: 0 })
+    }
+
+    /// Cuts off what remains of an earlier snapshot, and syncs the file.
+    fn finish(mut self) -> io::Result<()> {
+        let bytes = self.file.stream_position()?;
+        self.file.set_len(bytes)?;
+        self.file.sync_data()?;
+
+        // The page cache proves nothing about the device. If this hint is ignored, the cache is read.
+        evict(&self.file, 0..bytes);
+        Ok(())
+    }
 }
 
 impl Write for NewFile {

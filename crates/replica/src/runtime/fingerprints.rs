@@ -78,6 +78,15 @@ impl Replica {
         self.append_mark(Mark::Request)
     }
 
+    /// As [`Replica::request_fingerprints`], but this replica takes no part, and goes on showing its
+    /// previous round.
+    ///
+    /// # Errors
+    /// The same as for [`Replica::append`].
+    pub fn request_fingerprints_of_mirrors(&self) -> Result<Lsn, ReplicaError> {
+        self.shared.applier.skip_round(|| self.append_mark(Mark::Request))
+    }
+
     /// Tells all replicas, through the log, the primary's fingerprint in the round at `at`.
     ///
     /// # Errors

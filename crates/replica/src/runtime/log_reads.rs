@@ -3,37 +3,17 @@
 //! A reader does not register with the replica, so it delays neither commits nor the recycling of
 //! the log. The blocks that it gets may not be committed yet.
 
-use std::sync::{Arc, Weak};
-
 use outrigger_wal::internals::disk::DiskExt;
 use outrigger_wal::internals::{Fetch, decode_blocks};
 use outrigger_wal::{Block, Error, Lsn};
 
 use super::Replica;
-use super::driver::Shared;
 
 /// The size of one read, unless a block is larger.
 const READ_BYTES: u64 = 256 << 10;
 
-/// Refers to a replica without keeping it open.
-#[derive(Clone, Debug)]
-pub struct WeakReplica(Weak<Shared>);
-
-impl WeakReplica {
-    /// Returns the replica, unless all of its handles were dropped.
-    #[must_use]
-    pub fn upgrade(&self) -> Option<Replica> {
-        self.0.upgrade().map(|shared| Replica { shared })
-    }
-}
-
 #[doc(hidden)]
 impl Replica {
-    #[must_use]
-    pub fn downgrade(&self) -> WeakReplica {
-        WeakReplica(Arc::downgrade(&self.shared))
-    }
-
     /// Returns [`Status::applied`](super::Status::applied), without the cost of the whole status.
     #[must_use]
     pub fn applied_lsn(&self) -> Lsn {

@@ -63,7 +63,6 @@ pub use self::connections::ClientService;
 pub use self::corruption::UnrepairedRange;
 pub use self::error::ReplicaError;
 pub use self::fingerprints::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
-pub use self::log_reads::WeakReplica;
 pub use self::metrics::ReplicaMetrics;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;

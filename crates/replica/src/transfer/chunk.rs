@@ -35,6 +35,14 @@ pub struct ChunkRange {
 }
 
 impl ChunkRange {
+    /// Returns the chunks of the file with this index and length, in order.
+    pub fn of_file(file: usize, bytes: u64) -> impl Iterator<Item = Self> {
+        (0..bytes).step_by(MAX_CHUNK_BYTES as usize).map(move |offset| {
+            let rest = u32::try_from(bytes.saturating_sub(offset)).unwrap_or(u32::MAX);
+            Self { file, offset, len: rest.min(MAX_CHUNK_BYTES) }
+        })
+    }
+
     pub(crate) fn end(self) -> u64 {
         self.offset.saturating_add(self.len.into())
     }

@@ -72,6 +72,13 @@ pub enum TransferRequest {
     },
     /// Returns the history of a primary, for this stopped replica of another generation.
     History(InstanceId),
+    /// Opens a session with a new checkpoint and without log, for a primary that takes none itself.
+    OpenSnapshot {
+        /// The instance that asks.
+        target: InstanceId,
+        /// The request is refused for the moment if the store has not applied the log up to here.
+        applied: Lsn,
+    },
     /// Makes a primary confirm its role, and return an LSN that covers every commit so far. Release
     /// 0.2 does not know this request.
     ReadIndex,
@@ -141,6 +148,13 @@ pub enum TransferResponse {
     },
     /// The history of the primary.
     History(PrimaryHistory),
+    /// The session for a new checkpoint is open.
+    SnapshotOpened {
+        /// Id of the session, for further requests.
+        session: u64,
+        /// The first files of the snapshot, as many as fit into a response.
+        files: Vec<ListedFile>,
+    },
     /// Nothing after this LSN was committed when the request arrived.
     ReadIndex(Lsn),
 }

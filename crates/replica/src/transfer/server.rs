@@ -205,6 +205,9 @@ impl TransferServer {
                 TransferResponse::Fingerprint { applied, round: source.fingerprint_round() }
             }
             TransferRequest::OpenBackup(params) => self.open_backup(connection, source, &params)?,
+            TransferRequest::OpenSnapshot { target, applied } => {
+                self.open_snapshot(connection, source, target, applied)?
+            }
             TransferRequest::ListFiles { session, from } => {
                 TransferResponse::Files(self.snapshot(connection, session)?.list(from))
             }
@@ -258,6 +261,39 @@ impl TransferServer {
             self.spare = Some(Spare { snapshot, is_marked, released_at: now });
         }
         Ok(TransferResponse::Done)
+    }
+
+    fn open_snapshot(
+        &mut self,
+        connection: ConnectionId,
+        source: &mut dyn TransferSource,
+        target: InstanceId,
+        applied: Lsn,
+    ) -> Answer {
+        if let Some(reason) = source.store_corruption() {
+            return Err(TransferResponse::refused(format!("its store is corrupt ({reason})")));
+        }
+        if source.summary().applied < applied {
+            return Err(TransferResponse::retry_later(format!("it has not applied LSN {applied}")));
+        }
+
+        // ORDER: earlier snapshots are dropped first, so that the store can reuse their files.
+        if self.sessions.extract_if(.., |_, session| session.target == target).count() > 0 {
+            source.retain_log(target, None);
+        }
+        self.spare = None;
+
+        source.checkpoint().map_err(TransferResponse::refused)?;
+        let snapshot = source.snapshot().and_then(|snapshot| ServedSnapshot::new(snapshot, None));
+        let snapshot = snapshot.map_err(TransferResponse::refused)?;
+        let files = snapshot.list(0);
+
+        self.next_session = self.next_session.wrapping_add(1);
+        let client = Client::Connected(connection);
+        let session =
+            Session { target, snapshot: Some(snapshot), is_marked: false, openings: 0, client };
+        self.sessions.insert(self.next_session, session);
+        Ok(TransferResponse::SnapshotOpened { session: self.next_session, files })
     }
 
     fn open_backup(

@@ -58,22 +58,27 @@ impl GroupSim {
 
     /// Returns the hash of a node's state, and where it differs from the primary's.
     pub(super) fn comparison_of(&self, node: usize) -> (Option<StateHash>, Option<Lsn>) {
+        if self.control.plan.has_clones {
+            return self.ordered_comparison_of(node);
+        }
+
         let at = self.control.compared_at;
         if at == Lsn::ZERO || self.shards[0].config.replica(instance(node)).is_none() {
             return (None, None);
         }
 
-        let hash_of = |node: usize| {
-            let GroupNode { damage, has_faulty_apply, .. } = self.control.nodes[node];
-            let is_odd = has_faulty_apply || damage == Some(Damage::WrongState);
-            let state = if is_odd { node as u64 + 1 } else { 0 };
-            (self.build_of(node) << 32) + state
-        };
-        let hash = hash_of(node);
+        let hash = self.hash_of(node);
         let build = self.build_of(node);
         let comparable = self.primary(0).filter(|primary| self.build_of(*primary) == build);
-        let differs = comparable.is_some_and(|primary| hash_of(primary) != hash);
+        let differs = comparable.is_some_and(|primary| self.hash_of(primary) != hash);
         (Some(StateHash { at, hash, build }), differs.then_some(at))
+    }
+
+    pub(super) fn hash_of(&self, node: usize) -> u64 {
+        let GroupNode { damage, has_faulty_apply, .. } = self.control.nodes[node];
+        let is_odd = has_faulty_apply || damage == Some(Damage::WrongState);
+        let state = if is_odd { node as u64 + 1 } else { 0 };
+        (self.build_of(node) << 32) + state
     }
 
     pub(super) fn on_outvoted(&mut self, node: usize) {
@@ -149,7 +154,7 @@ impl GroupSim {
     }
 
     /// Each release hashes the same state differently.
-    fn build_of(&self, node: usize) -> u64 {
+    pub(super) fn build_of(&self, node: usize) -> u64 {
         self.control.nodes[node].command_version.into()
     }
 

@@ -5,6 +5,7 @@
 //! so they bootstrap their group under faults too. Only I/O is simulated: the questions between
 //! nodes, and the work on their files.
 
+mod clones;
 mod corrupt_stores;
 mod damage;
 mod databases;
@@ -32,6 +33,7 @@ use outrigger_replica::internals::voters::{self, Acceptor, RegisterValue, Voter,
 use outrigger_replica::internals::{ConfigError, Event, ReplicaCore};
 use outrigger_wal::{ClusterId, Lsn};
 
+use self::clones::Clones;
 use self::databases::Databases;
 use self::generations::RecoveryAdmin;
 use self::growth::Growth;
@@ -99,6 +101,8 @@ pub(crate) struct NodesPlan {
     has_migrations: bool,
     /// Whether a command fails at the end of the run.
     has_bad_command: bool,
+    /// Whether the state is in memory, and is compared only when a core orders that.
+    has_clones: bool,
 }
 
 impl GroupPlan {
@@ -136,7 +140,7 @@ impl GroupPlan {
         }
 
         let change_per_mille = [0, 30, 100, 400][rng.index(4)];
-        let nodes = NodesPlan {
+        let mut nodes = NodesPlan {
             initial_members,
             spares: if change_per_mille > 0 { SPARE_NODES } else { 0 },
             min_in_sync,
@@ -153,7 +157,11 @@ impl GroupPlan {
             has_corruption: rng.chance_per_mille(700),
             has_migrations: has_commands && rng.fork("migrations").chance_per_mille(400),
             has_bad_command: has_commands && rng.fork("bad command").chance_per_mille(400),
+            has_clones: false,
         };
+
+        // Damage at random needs more frequent comparisons, and only a state on disk has migrations.
+        nodes.has_clones = has_commands && nodes.damage_per_mille == 0 && !nodes.has_migrations;
         Self { world, nodes }
     }
 }
@@ -196,6 +204,9 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
         world.survive_slow_store();
         world.converge();
     }
+    if world.control.plan.has_clones && world.violation.is_none() && Group::must_converge(&world) {
+        world.survive_slow_clones();
+    }
     if has_migrations && world.violation.is_none() && Group::must_converge(&world) {
         world.survive_migrations();
     }
@@ -229,6 +240,7 @@ struct Group {
     recovery_admin: RecoveryAdmin,
     growth: Growth,
     databases: Databases,
+    clones: Clones,
     plan: NodesPlan,
     /// Stands for the LSN of the latest comparison of the states.
     compared_at: Lsn,
@@ -256,6 +268,9 @@ impl ControlPlane for Group {
             world.lose_nodes();
         }
         world.inject_damage();
+        if world.control.plan.has_clones {
+            world.inject_copies();
+        }
     }
 
     fn unconverged_reason(world: &GroupSim) -> Option<String> {
@@ -291,6 +306,7 @@ impl ControlPlane for Group {
         for node in &world.control.nodes {
             node.slots.fail_after(None);
         }
+        world.control.clones.is_slow = false;
         world.restart_all();
     }
 
@@ -365,6 +381,7 @@ impl GroupSim {
             recovery_admin: RecoveryAdmin::default(),
             growth: Growth::default(),
             databases: Databases::default(),
+            clones: Clones::default(),
             plan,
             compared_at: Lsn::ZERO,
         };
@@ -444,6 +461,10 @@ impl GroupSim {
         let processes = self.control.nodes[node].process.iter();
         if processes.flat_map(|it| it.callers.values()).any(|it| matches!(it, Caller::Embedder)) {
             return Some(format!("n{node} does not finish its shutdown"));
+        }
+
+        if core.is_delegating_copy() {
+            return Some(format!("n{node} does not finish a snapshot or a comparison"));
         }
 
         let status = core.status();

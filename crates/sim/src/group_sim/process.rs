@@ -23,7 +23,7 @@ use outrigger_wal::Micros;
 use super::damage::Damage;
 use super::databases::Database;
 use super::questions::Caller;
-use super::{DISK_PROBE_TIMEOUT, GroupSim, corrupt_stores, first_address};
+use super::{DISK_PROBE_TIMEOUT, GroupSim, clones, corrupt_stores, first_address};
 use crate::world::{CLUSTER, Exit, NodeState, RecordedConfig, SEGMENT_BYTES, instance};
 
 /// The time that a message takes from one thread of a process to another.
@@ -345,6 +345,7 @@ impl GroupSim {
             takeover: self.control.plan.takeover,
             write_timeout: WRITE_TIMEOUT,
             disk_probe_timeout: DISK_PROBE_TIMEOUT,
+            compare_interval: clones::COMPARE_INTERVAL,
             random_values,
             rules: self.plan.rules,
         }
@@ -375,6 +376,9 @@ impl GroupSim {
             probe_delay: Duration::ZERO,
             asked_ago: self.now.since(process.asked_at),
             is_store_busy: self.is_store_busy(node),
+            activity: self.activity_of(node),
+            is_cloned: self.control.plan.has_clones,
+            build: self.build_of(node),
             time_ahead: Duration::ZERO,
             retention: None,
             state_hash,
@@ -461,6 +465,9 @@ impl GroupSim {
                 };
                 self.tell(node, Input::PrimaryConfirmed { id, result });
             }
+            ReplicaOrder::TryClone { id } => self.try_clone(node, id),
+            ReplicaOrder::LeadRound { id, participants } => self.lead_round(node, id, participants),
+            ReplicaOrder::Announce(hash) => self.announce(hash),
         }
     }
 

@@ -11,6 +11,7 @@ use outrigger_node::internals::node_core::{
 use outrigger_wal::InstanceId;
 
 use super::GroupSim;
+use super::clones::CopyStep;
 use super::process::NodeId;
 use crate::world::instance;
 
@@ -28,6 +29,8 @@ pub(super) enum Caller {
     Administrator,
     /// The administrator, who forces a recovery with a request of this nonce.
     RecoveryAdmin(u128),
+    /// The store or the administrator, who wants a snapshot or a comparison.
+    Copy(CopyStep),
     /// Somebody who does not care about the response.
     Detached,
     /// The embedder, who shuts the node down after this request.
@@ -83,6 +86,7 @@ impl GroupSim {
             }
             Caller::Administrator => self.trace(|| format!("n{node} responds: {response:?}")),
             Caller::RecoveryAdmin(nonce) => self.on_force_answered(nonce, response),
+            Caller::Copy(step) => self.on_copy_answered(node, step, response),
             Caller::Embedder => {
                 let Some(id) = self.running(node) else { return };
                 self.after_in_node(Duration::ZERO, id, move |world| {

@@ -168,6 +168,10 @@ table! {
         /// mixed architectures, or if your code is in a shared library. It must then change with
         /// every release. Default: a hash of the executable.
         pub build: Option<String>;
+        /// The longest time between two comparisons of the replicas' states. The first one comes
+        /// after a tenth of it, and the pause is at least 50 times as long as a comparison takes.
+        /// Default one hour, and at least a second.
+        pub compare_interval: Duration = Duration::from_secs(3_600), in Duration::from_secs(1)..;
         /// The address at which this node serves clients. The others learn it, so that they can
         /// redirect clients to the primary
         /// ([`NodeStatus::primary_client_address`](crate::NodeStatus)). Default: none.
@@ -286,6 +290,7 @@ impl NodeConfig {
         with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
         with_command_version(command_version: u32) => command_version;
         with_build(build: impl Into<String>) => Some(build.into());
+        with_compare_interval(compare_interval: Duration) => compare_interval;
         with_settings(settings: ReplicaSettings) => settings;
         with_sync_level(sync_level: SyncLevel) => sync_level;
         with_segment_bytes(segment_bytes: u64) => segment_bytes;

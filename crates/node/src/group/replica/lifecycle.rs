@@ -169,6 +169,7 @@ impl<S: ReplicatedState> Shared<S> {
             takeover: config.takeover,
             write_timeout: config.write_timeout,
             disk_probe_timeout: config.settings.disk_probe_timeout,
+            compare_interval: config.compare_interval,
             random_values,
             rules: Rules::all(),
         })

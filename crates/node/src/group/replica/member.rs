@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_replica::internals::voters;
+use outrigger_replica::internals::{AnnouncedFingerprint, Fingerprint, voters};
 use outrigger_replica::{
     ConfigSink, ConfigStore, DurableReport, FailureCause, Initiator, LogReport, ReadLevel, Replica,
     Role,
@@ -15,6 +15,7 @@ use outrigger_replica::{
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
+use super::state_mismatch::lead_round;
 use super::state_mismatch_file::{Findings, StateMismatchFile};
 use crate::error::{Error, ErrorKind};
 use crate::group::control::inbox::Inbox;
@@ -22,8 +23,10 @@ use crate::group::local_node::LocalNode;
 use crate::group::rpc::requests::NodeRequests;
 use crate::group::storage::archive;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash, set_group_times};
-use crate::state_machine::{CopyProgress, Migrator, ReplicatedState, SchemaView};
+use crate::node_core::{
+    Activity, Input, RebuildNeed, ReplicaOrder, ReplicaView, Response, StateHash, set_group_times,
+};
+use crate::state_machine::{ClonedStore, CopyProgress, Migrator, ReplicatedState, SchemaView};
 
 /// An open replica, independent of the type of its state.
 pub(crate) struct Member {
@@ -33,8 +36,8 @@ pub(crate) struct Member {
     pub(crate) state_mismatch: Arc<StateMismatchFile>,
     /// Looks at the store, while it is open.
     look_at_store: Box<dyn Fn() -> Option<StoreView> + Send + Sync>,
-    /// Calls [`ReplicatedState::prepare_fingerprint`], while the store is open.
-    pub(super) prepare_fingerprint: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Tries a clone, which may take long. `None` unless the state is in memory.
+    is_clone_slow: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -60,10 +63,14 @@ impl Member {
         let state_mismatch = Arc::new(StateMismatchFile::open(&locked.store_dir())?);
         let host = open_host::<S>(&local, locked, store, &config_store, requests)?;
 
+        let is_clone_slow = S::cloned(store).map(|_| {
+            let store = Arc::downgrade(store);
+            let is_slow =
+                |store: Arc<S::Store>| S::cloned(&store).is_some_and(ClonedStore::is_clone_slow);
+            Arc::new(move || store.upgrade().is_some_and(is_slow)) as _
+        });
+
         let store = Arc::downgrade(store);
-        let prepared = store.clone();
-        let prepare_fingerprint =
-            Box::new(move || prepared.upgrade().is_none_or(|store| S::prepare_fingerprint(&store)));
         let look_at_store = Box::new(move || {
             let store = store.upgrade()?;
             Some(StoreView {
@@ -78,7 +85,7 @@ impl Member {
             config_store,
             state_mismatch,
             look_at_store,
-            prepare_fingerprint,
+            is_clone_slow,
         });
         member.local.set_member(Arc::downgrade(&member));
         Ok(member)
@@ -111,6 +118,17 @@ impl Member {
 
         let paused = status.paused.clone().or_else(|| self.replica().listener_refusal());
 
+        // The findings follow the replica's rounds with a delay.
+        let is_store_busy = self.is_store_busy();
+        let latest_round = self.replica().fingerprint_rounds().borrow().clone();
+        let activity = if latest_round.own == Fingerprint::Running || latest_round.at > round.at {
+            Activity::Hashing
+        } else if is_store_busy {
+            Activity::Busy
+        } else {
+            Activity::Idle
+        };
+
         let view = ReplicaView {
             position: (&status).into(),
             mirrors_in_sync: status.mirrors_in_sync,
@@ -129,7 +147,10 @@ impl Member {
             serving_blocker: status.serving_blocker,
             probe_delay: self.host.probe_delay(),
             asked_ago: self.local.asked_at.lock().elapsed(),
-            is_store_busy: self.is_store_busy(),
+            is_store_busy,
+            activity,
+            is_cloned: self.is_clone_slow.is_some(),
+            build,
             time_ahead: lead.unwrap_or_default(),
             state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash, build }),
             differs_at,
@@ -149,7 +170,7 @@ impl Member {
     }
 
     /// Passes an order of the core on to the replica, without waiting for it.
-    pub(crate) fn execute_order(&self, order: ReplicaOrder) {
+    pub(crate) fn execute_order(self: &Arc<Self>, order: ReplicaOrder) {
         let replica = self.replica();
         let Some(sink) = self.config_store.sink.lock().clone() else { return };
 
@@ -173,6 +194,30 @@ impl Member {
                     let result = read.map(drop).map_err(Into::into);
                     inbox.send(Input::PrimaryConfirmed { id, result });
                 });
+            }
+            ReplicaOrder::TryClone { id } => {
+                let is_clone_slow = self.is_clone_slow.clone();
+                let inbox = self.local.inbox.clone();
+                tokio::task::spawn_blocking(move || {
+                    let response = if is_clone_slow.is_some_and(|is_slow| is_slow()) {
+                        Response::Refused("a clone of its state is slow".to_owned())
+                    } else {
+                        Response::Done
+                    };
+                    inbox.send(Input::OrderDone { id, response });
+                });
+            }
+            ReplicaOrder::LeadRound { id, participants } => {
+                let member = Arc::downgrade(self);
+                let inbox = self.local.inbox.clone();
+                tokio::spawn(async move {
+                    let response = lead_round(&member, participants).await;
+                    inbox.send(Input::OrderDone { id, response });
+                });
+            }
+            ReplicaOrder::Announce(StateHash { at, hash, build }) => {
+                // If the epoch has ended, the mirrors still find their majority among themselves.
+                replica.announce_fingerprint(at, AnnouncedFingerprint { value: hash, build }).ok();
             }
         }
     }

@@ -4,6 +4,7 @@ pub(crate) mod build_id;
 pub(super) mod lifecycle;
 pub(super) mod member;
 mod migrations;
+mod mirror_snapshots;
 pub(super) mod running;
 pub(super) mod state_mismatch;
 pub(crate) mod state_mismatch_file;

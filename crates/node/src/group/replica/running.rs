@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::member::Member;
+use super::mirror_snapshots::GroupMirrors;
 use super::state_mismatch_file::StateMismatchFile;
 use crate::error::{Error, ErrorKind};
 use crate::group::local_node::LocalNode;
@@ -48,6 +49,11 @@ impl<S: ReplicatedState> Running<S> {
         let mut store = Self::open_store(&locked.store_dir(), options)?;
         S::keep_locked(&mut store, local.lock().ok_or_else(no_replica)?);
         let store = Arc::new(store);
+
+        if let Some(cloned) = S::cloned(&store) {
+            let local = Arc::downgrade(&local);
+            cloned.set_mirrors(Box::new(GroupMirrors { local, tasks: tasks.clone() }));
+        }
 
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         let member = Member::open::<S>(local, locked, &store, &requests)?;

@@ -2,7 +2,7 @@
 //!
 //! 1. The primary starts a round by logging a mark.
 //! 2. Each replica fingerprints its state when it applies the mark.
-//! 3. The primary announces its own fingerprint.
+//! 3. The primary announces its own fingerprint, or that of a majority if it has taken no part.
 //! 4. Each node records whether its fingerprint differs, and notifies its core.
 //!
 //! The tasks of this module stop when their replica closes.
@@ -12,19 +12,14 @@ use std::time::Duration;
 
 use outrigger_replica::Replica;
 use outrigger_replica::internals::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
+use outrigger_wal::Lsn;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::member::Member;
-use crate::group::local_node::LocalNode;
-use crate::group::rpc::protocol::NodeResponse;
-use crate::node_core::Input;
+use crate::node_core::{CopyPurpose, Input, PAUSE_FACTOR, Participants, Request, Response};
 
-/// The pause after a round, as a multiple of its cost. A large state on disk has cheap and frequent
-/// snapshots, and would otherwise be read all the time.
-const PAUSE_FACTOR: u32 = 50;
 /// How long the mark that begins a round may take to be applied.
 const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 /// How long a round is put off while the store is busy, and how often that is checked.
@@ -32,7 +27,7 @@ const BUSY_LIMIT: Duration = Duration::from_secs(600);
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Starts the tasks that lead the rounds and record their results.
-pub(crate) fn watch(member: &Arc<Member>, tasks: &Handle) {
+pub(crate) fn watch(member: &Member, tasks: &Handle) {
     spawn_recorder(member, tasks);
     spawn_leader(member, tasks);
 }
@@ -61,43 +56,64 @@ fn spawn_recorder(member: &Member, tasks: &Handle) {
     });
 }
 
-/// Leads a round whenever one is due and this node is the primary.
-fn spawn_leader(member: &Arc<Member>, tasks: &Handle) {
+/// Asks the core for a comparison after each snapshot, with pauses. A large state on disk has cheap
+/// and frequent snapshots, and would otherwise be read all the time.
+fn spawn_leader(member: &Member, tasks: &Handle) {
     let mut due = member.replica().fingerprints_due();
-    let mut rounds = member.replica().fingerprint_rounds();
-    let member = Arc::downgrade(member);
+    let rounds = member.replica().fingerprint_rounds();
+    let inbox = member.local.inbox.clone();
 
     tasks.spawn(async move {
         while due.changed().await.is_ok() {
-            if let Some(round) = lead_round(&member, &mut rounds).await {
-                sleep(round.cost * PAUSE_FACTOR).await;
+            let request = Request::Copy(CopyPurpose::ComparisonAfterSnapshot);
+            if let Response::Compared(_) = inbox.request(request).await {
+                let cost = rounds.borrow().cost;
+                sleep(cost * PAUSE_FACTOR).await;
             }
         }
     });
 }
 
-/// Leads a round for an administrator.
-pub(crate) async fn compare_now(local: Arc<LocalNode>) -> NodeResponse {
-    let Some(member) = local.member() else {
-        return NodeResponse::NotWritten("it has no open replica".to_owned());
+/// Carries out [`ReplicaOrder::LeadRound`](crate::node_core::ReplicaOrder::LeadRound).
+pub(super) async fn lead_round(member: &Weak<Member>, participants: Participants) -> Response {
+    let no_round = "it is the only replica, or is no longer the primary";
+    let at = match participants {
+        Participants::Mirrors => compare_mirrors(member).await.ok_or(no_round),
+        Participants::All => match compare_all(member).await {
+            Some(round) if round.own.value().is_some() => Ok(round.at),
+            Some(_) => Err("its state machine has no `fingerprint`, or that has failed"),
+            None => Err(no_round),
+        },
     };
-    let mut rounds = member.replica().fingerprint_rounds();
-    let weak = Arc::downgrade(&member);
-    drop(member);
+    at.map_or_else(|reason| Response::Refused(reason.to_owned()), Response::Compared)
+}
 
-    let reason = match lead_round(&weak, &mut rounds).await {
-        Some(round) if round.own.value().is_some() => return NodeResponse::Compared(round.at),
-        Some(_) => "its state machine has no `fingerprint`, or that has failed",
-        None => "it is the only replica, or is no longer the primary",
+/// Begins a round without this node, and returns its LSN once this node has applied that far.
+async fn compare_mirrors(member: &Weak<Member>) -> Option<Lsn> {
+    // The core accepts only hashes from this node's build.
+    let build = member.upgrade()?.local.build;
+    let file = Arc::clone(&member.upgrade()?.state_mismatch);
+    let learn_build = move || {
+        let build = build.value();
+        file.update(|findings| findings.build = build);
     };
-    NodeResponse::Refused(reason.to_owned())
+    spawn_blocking(learn_build).await.ok()?;
+
+    let at = replica_of(member)?.request_fingerprints_of_mirrors().ok()?;
+    loop {
+        // Waiting for the replica itself would keep that of a dropped node open.
+        let status = replica_of(member)?.status();
+        status.serving_epoch?;
+        if status.applied >= at {
+            return Some(at);
+        }
+        sleep(BUSY_INTERVAL).await;
+    }
 }
 
 /// Leads a round if this node is the primary, and returns it once its own fingerprint is done.
-async fn lead_round(
-    member: &Weak<Member>,
-    rounds: &mut watch::Receiver<FingerprintRound>,
-) -> Option<FingerprintRound> {
+async fn compare_all(member: &Weak<Member>) -> Option<FingerprintRound> {
+    let mut rounds = replica_of(member)?.fingerprint_rounds();
     replica_of(member)?.serving_epoch()?;
 
     // A lone replica has nothing to compare with, and needs a round only to clear an old mismatch.
@@ -108,9 +124,9 @@ async fn lead_round(
 
     rounds.wait_for(is_over).await.ok()?;
 
-    // During a snapshot, a state in memory is hashed without a clone, which blocks writes. The
-    // round therefore waits for an idle store, but not forever.
-    timeout(BUSY_LIMIT, wait_until_prepared(member)).await.ok();
+    // During a snapshot, the large maps of a state in memory are hashed without a clone, which blocks
+    // writes. The round therefore waits for an idle store, but not forever.
+    timeout(BUSY_LIMIT, wait_until_idle(member)).await.ok();
     let at = replica_of(member)?.request_fingerprints().ok()?;
 
     // Waiting for the mark to commit would keep the replica of a dropped node open, so this waits
@@ -130,9 +146,8 @@ async fn lead_round(
     Some(round)
 }
 
-async fn wait_until_prepared(member: &Weak<Member>) {
-    let must_wait = |member: Arc<Member>| member.is_store_busy() || !(member.prepare_fingerprint)();
-    while member.upgrade().is_some_and(must_wait) {
+async fn wait_until_idle(member: &Weak<Member>) {
+    while member.upgrade().is_some_and(|member| member.is_store_busy()) {
         sleep(BUSY_INTERVAL).await;
     }
 }

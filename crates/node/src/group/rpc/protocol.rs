@@ -7,7 +7,7 @@ use outrigger_net::internals::rpc::{Call, RpcConnection, RpcError, RpcTarget, Se
 use outrigger_net::{RefusalReason, Tls, derive_encoding};
 use outrigger_replica::ReadToken;
 use outrigger_replica::internals::generation::Fence;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_wal::{Epoch, InstanceId, Lsn};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -16,7 +16,8 @@ use super::forwarded_write::Forwarding;
 use crate::error::Error;
 use crate::group::admin::report::NodeReport;
 use crate::node_core::{
-    Description, ForceRequest, JoinDenial, MemberChange, NewGeneration, Request, Response,
+    CopyPurpose, Description, ForceRequest, JoinDenial, MemberChange, NewGeneration, Request,
+    Response,
 };
 use crate::state_machine::{CommandEncoding, FailedCommand, WriteName};
 
@@ -73,6 +74,10 @@ pub(crate) enum NodeRequest {
     Compare,
     /// Promise not to apply a command that has failed.
     Skip(Box<FailedCommand>),
+    /// Find out whether a clone of the state is quick.
+    TryClone,
+    /// Confirm that a majority has the state of this mirror, if the node is the primary.
+    ConfirmMirror(InstanceId),
 }
 
 impl NodeRequest {
@@ -88,7 +93,13 @@ impl NodeRequest {
             // A core asks for this only as the primary.
             Request::TakeOver => Self::Succeed,
             Request::Fence(fence) => Self::Fence(fence),
-            Request::ForcePrimary(_) | Request::Skip(_) | Request::Leave | Request::Close => {
+            Request::TryClone => Self::TryClone,
+            Request::Copy(CopyPurpose::Confirmation(mirror)) => Self::ConfirmMirror(mirror),
+            Request::Copy(_)
+            | Request::ForcePrimary(_)
+            | Request::Skip(_)
+            | Request::Leave
+            | Request::Close => {
                 return None;
             }
         })
@@ -114,6 +125,8 @@ impl Call for NodeRequest {
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
+            | Self::TryClone
+            | Self::ConfirmMirror(_)
             | Self::CreateRestorePoint { .. }
             | Self::Fence(_)
             | Self::Change(MemberChange::Rejoin { .. } | MemberChange::Join { .. }) => {
@@ -169,7 +182,7 @@ pub(crate) enum NodeResponse {
         answers: Bytes,
         rest: Option<u64>,
     },
-    /// The primary has hashed its state at this LSN, and the other replicas do the same.
+    /// The replicas have hashed their states at this LSN or later, or are doing so.
     Compared(Lsn),
 }
 
@@ -199,6 +212,10 @@ impl From<Response> for NodeResponse {
             Response::Description(node) => Self::Description(node),
             Response::Done => Self::Changed,
             Response::Forced(generation) => Self::Forced(generation),
+            Response::Compared(at) => Self::Compared(at),
+            Response::FetchFrom(_) => {
+                Self::Refused("only its own store may ask for that".to_owned())
+            }
             Response::Refused(reason) => Self::Refused(reason),
             Response::NoMember => Self::NoMember,
             Response::JoinDenied(denial) => Self::JoinDenied(denial),

@@ -20,9 +20,8 @@ use super::read_index::read_index;
 use super::write_batch::{ForwardedWrites, UnsentAnswers};
 use crate::group::admin::report::NodeReport;
 use crate::group::local_node::LocalNode;
-use crate::group::replica::state_mismatch::compare_now;
 use crate::group::storage::archive;
-use crate::node_core::{Input, Request};
+use crate::node_core::{CopyPurpose, Input, Request};
 use crate::state_machine::CommandEncoding;
 
 /// Accepts forwarded writes, so that [`NodeRequests`] need not know the type of the state.
@@ -200,7 +199,13 @@ impl NodeRequests {
                     Err(error) => NodeResponse::Refused(error.to_string()),
                 }
             }),
-            NodeRequest::Compare => self.respond_later(reply, compare_now(local)),
+            NodeRequest::Compare => {
+                self.pass_to_core(reply, Request::Copy(CopyPurpose::Comparison))
+            }
+            NodeRequest::TryClone => self.pass_to_core(reply, Request::TryClone),
+            NodeRequest::ConfirmMirror(mirror) => {
+                self.pass_to_core(reply, Request::Copy(CopyPurpose::Confirmation(mirror)));
+            }
             NodeRequest::Change(change) => self.pass_to_core(reply, Request::Change(change)),
             NodeRequest::Succeed if !is_from_primary(&local, reply.caller()) => {
                 reply.send(&NodeResponse::Refused(

@@ -36,6 +36,7 @@ mod reordering;
 mod retention;
 #[cfg(feature = "tls")]
 mod secret;
+mod slow_clones;
 mod state;
 mod store;
 mod transfer;

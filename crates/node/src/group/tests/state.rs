@@ -2,8 +2,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use outrigger_archive::{Location, Target};
@@ -17,9 +15,7 @@ use crate::group::admin::group_state::GroupState;
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
 use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
-use crate::state_machine::{
-    MachineStore, OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine,
-};
+use crate::state_machine::{OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine};
 use crate::{ErrorKind, StateMismatch};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -74,101 +70,6 @@ async fn compare<S: ReplicatedState>(group: &Group, nodes: &[Node<S>]) -> Vec<bo
     }
     let state = GroupState::read(&group.peers, None).await.unwrap();
     state.reports().map(|report| report.trouble.is_some()).collect()
-}
-
-/// A state that is too large to be cloned while writers wait.
-#[derive(Default, Serialize, Deserialize)]
-struct Large {
-    text: String,
-    commands: u64,
-    #[serde(skip)]
-    must_not_be_cloned: AtomicBool,
-    /// Changed behind the log's back, as by faulty memory.
-    flaw: AtomicU64,
-}
-
-impl Clone for Large {
-    fn clone(&self) -> Self {
-        assert!(!self.must_not_be_cloned.load(Relaxed), "the primary has cloned its state");
-        let flaw = self.flaw.load(Relaxed).into();
-        Self { text: self.text.clone(), commands: self.commands, flaw, ..Self::default() }
-    }
-}
-
-impl StateMachine for Large {
-    type Command = String;
-    type Reply = u64;
-
-    fn apply(&mut self, text: String) -> u64 {
-        self.text.push_str(&text);
-        self.commands += 1;
-        self.commands
-    }
-}
-
-/// Opens a group whose state has 9 MiB, in commands that are logged in parts.
-async fn open_large(group: &Group) -> Vec<Node<Large>> {
-    let nodes =
-        open_all::<Large>(|at| (without_failover(group, at).with_max_command_bytes(4 << 20), ()))
-            .await;
-    for _ in 0..3 {
-        nodes[0].write("x".repeat(3 << 20)).await.unwrap();
-    }
-    nodes
-}
-
-#[tokio::test]
-async fn a_primary_saves_and_compares_a_large_state_without_cloning_it() {
-    let group = Group::new(3);
-    let nodes = open_large(&group).await;
-    let is_done = AtomicBool::new(false);
-
-    let writer = async {
-        let mut commands = 3;
-        while !is_done.load(Relaxed) {
-            commands += 1;
-            let reply = nodes[0].write_once(1, commands, commands.to_string()).await;
-            assert_eq!(reply, Ok(commands));
-            assert_eq!(nodes[0].write_once(1, commands, String::new()).await, reply);
-        }
-        commands
-    };
-    let rounds = async {
-        let forbid = |state: &Large| state.must_not_be_cloned.store(true, Relaxed);
-        nodes[0].read(ReadLevel::Local, forbid).await.unwrap();
-        nodes[0].take_snapshot().await.unwrap();
-        assert_eq!(compare(&group, &nodes).await, [false; 3]);
-        is_done.store(true, Relaxed);
-    };
-    let (commands, ()) = tokio::join!(writer, rounds);
-
-    // The snapshot of a replayed copy has to continue with the log like any other.
-    let dir = group.dir.path().join("0/store");
-    let copy = tempfile::tempdir().unwrap();
-    nodes[0]
-        .read(ReadLevel::Local, |state| state.must_not_be_cloned.store(true, Relaxed))
-        .await
-        .unwrap();
-    nodes[0].take_snapshot().await.unwrap();
-    std::fs::copy(dir.join("snapshot"), copy.path().join("snapshot")).unwrap();
-
-    let summary =
-        |state: &Large| (state.commands, xxhash_rust::xxh3::xxh3_64(state.text.as_bytes()));
-    let saved = MachineStore::<Large>::open(copy.path()).unwrap().read(summary).unwrap();
-    assert_eq!(saved.0, commands);
-    for node in &nodes {
-        assert_eq!(node.read(ReadLevel::Linearizable, summary).await, Ok(saved));
-    }
-}
-
-#[tokio::test]
-async fn a_flaw_that_only_the_live_state_of_a_large_primary_has_is_found() {
-    let group = Group::new(3);
-    let nodes = open_large(&group).await;
-    nodes[0].read(ReadLevel::Local, |state| state.flaw.store(1, Relaxed)).await.unwrap();
-
-    nodes[0].take_snapshot().await.unwrap();
-    wait_for_status(&nodes[0], |it| it.role != NodeRole::Primary).await;
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

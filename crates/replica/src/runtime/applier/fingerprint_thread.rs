@@ -13,9 +13,10 @@ use outrigger_wal::{DiskError, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::Applier;
 use super::mark::Mark;
 use crate::runtime::store_calls::StoreCalls;
-use crate::runtime::{Fingerprint, FingerprintRound};
+use crate::runtime::{Fingerprint, FingerprintRound, ReplicaError};
 use crate::store::{FingerprintJob, StateStore, StoreCall, StoreError};
 
 #[derive(Default)]
@@ -25,6 +26,8 @@ pub(super) struct FingerprintThread {
     /// A fuzzy checkpoint may have parts of any record that the log had when the store was opened.
     /// Up to there, a correct store can differ from the others.
     fuzzy_until: AtomicU64,
+    /// The ends of the requests that this replica has made of its mirrors alone, and not reached yet.
+    skipped: Mutex<Vec<Lsn>>,
     is_cancelled: Arc<AtomicBool>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -50,6 +53,7 @@ impl FingerprintThread {
         match mark {
             // A store that was reopened comes past earlier requests again.
             Mark::Request if end <= fuzzy_until.max(latest.at) => {}
+            Mark::Request if self.is_skipped(end) => {}
             Mark::Request if latest.own != Fingerprint::Running => self.begin_round(store, end),
             Mark::Result { at, fingerprint } if at == latest.at => {
                 self.round.send_modify(|round| round.announced = Some(fingerprint));
@@ -65,6 +69,13 @@ impl FingerprintThread {
             // The thread catches the panics of its job.
             thread.join().ok();
         }
+    }
+
+    fn is_skipped(&self, end: Lsn) -> bool {
+        let mut skipped = self.skipped.lock();
+        let is_skipped = skipped.contains(&end);
+        skipped.retain(|later| *later > end);
+        is_skipped
     }
 
     fn begin_round(&self, store: &dyn StateStore, at: Lsn) {
@@ -113,6 +124,20 @@ impl FingerprintThread {
         let thread = std::thread::Builder::new().name("fingerprint".to_owned()).spawn(work)?;
         *self.thread.lock() = Some(thread);
         Ok(())
+    }
+}
+
+impl Applier {
+    /// Takes no part in the round whose request `append` logs.
+    pub(in crate::runtime) fn skip_round(
+        &self,
+        append: impl FnOnce() -> Result<Lsn, ReplicaError>,
+    ) -> Result<Lsn, ReplicaError> {
+        let Some(fingerprints) = self.fingerprints.upgrade() else { return append() };
+
+        // ORDER: locked first, because the request may be applied before `append` returns.
+        let mut skipped = fingerprints.skipped.lock();
+        append().inspect(|end| skipped.push(*end))
     }
 }
 

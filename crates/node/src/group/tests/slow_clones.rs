@@ -1,0 +1,171 @@
+//! Snapshots and comparisons of a state in memory whose clones would keep writers waiting.
+
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use outrigger_replica::ReadLevel;
+use outrigger_testkit::eventually_async;
+use serde::{Deserialize, Serialize};
+
+use super::state::{open_all, without_failover};
+use super::{Group, wait_for_status};
+use crate::group::admin::group_state::GroupState;
+use crate::group::{Node, NodeRole};
+use crate::state_machine::{MachineStore, StateMachine};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Large {
+    text: String,
+    commands: u64,
+    /// Changed behind the log's back, as by faulty memory.
+    flaw: AtomicU64,
+    /// A copy that was decoded and took the place of the live state would have lost this.
+    #[serde(skip)]
+    applied_here: u64,
+    #[serde(skip)]
+    clones: AtomicU64,
+}
+
+impl Clone for Large {
+    fn clone(&self) -> Self {
+        self.clones.fetch_add(1, Relaxed);
+        std::thread::sleep(Duration::from_millis(30));
+        let flaw = self.flaw.load(Relaxed).into();
+        Self { text: self.text.clone(), commands: self.commands, flaw, ..Self::default() }
+    }
+}
+
+impl StateMachine for Large {
+    type Command = String;
+    type Reply = u64;
+
+    fn apply(&mut self, text: String) -> u64 {
+        self.text.push_str(&text);
+        self.applied_here += 1;
+        self.commands += 1;
+        self.commands
+    }
+}
+
+/// Opens a group whose state has 6 MiB, in commands that are logged in parts.
+async fn open(group: &Group) -> Vec<Node<Large>> {
+    let config = |at| (without_failover(group, at).with_max_command_bytes(4 << 20), ());
+    let nodes = open_all::<Large>(config).await;
+    for _ in 0..2 {
+        nodes[0].write("x".repeat(3 << 20)).await.unwrap();
+    }
+
+    let replica = nodes[0].shared.local.member().unwrap().replica().clone();
+    eventually_async("both mirrors are in sync", async || replica.status().mirrors_in_sync == 2)
+        .await;
+    nodes
+}
+
+/// Writes through the first node during `work`, and returns the number of commands.
+async fn write_during(nodes: &[Node<Large>], work: impl Future<Output = ()>) -> u64 {
+    let is_done = AtomicBool::new(false);
+    let writer = async {
+        let mut commands = 2;
+        while !is_done.load(Relaxed) {
+            commands += 1;
+            assert_eq!(nodes[0].write(commands.to_string()).await, Ok(commands));
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        commands
+    };
+    let work = async {
+        work.await;
+        is_done.store(true, Relaxed);
+    };
+    tokio::join!(writer, work).0
+}
+
+async fn set_flaw(node: &Node<Large>, flaw: u64) {
+    node.read(ReadLevel::Local, |state| state.flaw.store(flaw, Relaxed)).await.unwrap();
+}
+
+/// Returns the number of commands and the flaw in the snapshot of the first node.
+fn saved_by_primary(dir: &Path) -> (u64, u64) {
+    let copy = tempfile::tempdir().unwrap();
+    std::fs::copy(dir.join("0/store/snapshot"), copy.path().join("snapshot")).unwrap();
+    let store = MachineStore::<Large>::open(copy.path()).unwrap();
+    store.read(|state| (state.commands, state.flaw.load(Relaxed))).unwrap()
+}
+
+#[tokio::test]
+async fn a_primary_takes_the_snapshot_of_a_mirror_and_applies_each_command_once() {
+    let group = Group::new(3);
+    let nodes = open(&group).await;
+    let epoch = nodes[0].status().borrow().epoch;
+
+    let commands = write_during(&nodes, async { nodes[0].take_snapshot().await.unwrap() }).await;
+    nodes[0].take_snapshot().await.unwrap();
+
+    assert_eq!(saved_by_primary(group.dir.path()), (commands, 0));
+    assert_eq!(nodes[0].read(ReadLevel::Local, |state| state.clones.load(Relaxed)).await, Ok(0));
+    assert_eq!(nodes[0].status().borrow().epoch, epoch);
+    for node in &nodes {
+        let applied_here = node.read(ReadLevel::Linearizable, |state| state.applied_here).await;
+        assert_eq!(applied_here, Ok(commands));
+    }
+}
+
+#[tokio::test]
+async fn the_snapshot_of_a_mirror_that_no_majority_confirms_is_not_taken() {
+    let group = Group::new(3);
+    let nodes = open(&group).await;
+    set_flaw(&nodes[1], 1).await;
+    set_flaw(&nodes[2], 2).await;
+
+    nodes[0].take_snapshot().await.unwrap();
+
+    assert_eq!(saved_by_primary(group.dir.path()), (2, 0));
+    for mirror in &nodes[1..] {
+        wait_for_status(mirror, |it| it.state_mismatch.is_some()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_primary_is_compared_as_a_mirror_and_returns_while_no_write_fails() {
+    let group = Group::new(3);
+    let nodes = open(&group).await;
+    let epoch = nodes[0].status().borrow().epoch;
+
+    write_during(&nodes, async {
+        let state = GroupState::read(&group.peers, None).await.unwrap();
+        let (at, state) = state.compare(LIMIT).await.unwrap();
+        assert_eq!(Vec::from_iter(state.unconfirmed_replicas(at)), []);
+    })
+    .await;
+
+    wait_for_status(&nodes[0], |it| it.role == NodeRole::Primary && it.epoch > epoch).await;
+}
+
+#[tokio::test]
+async fn a_flaw_that_only_the_live_state_of_such_a_primary_has_is_found() {
+    let group = Group::new(3);
+    let nodes = open(&group).await;
+    set_flaw(&nodes[0], 1).await;
+
+    let state = GroupState::read(&group.peers, None).await.unwrap();
+    drop(state.compare(LIMIT).await);
+
+    let flaw = async || nodes[0].read(ReadLevel::Linearizable, |it| it.flaw.load(Relaxed)).await;
+    eventually_async("the first node is rebuilt", async || flaw().await == Ok(0)).await;
+}
+
+#[tokio::test]
+async fn a_group_that_takes_no_snapshots_is_compared_on_a_timer() {
+    let group = Group::new(3);
+    let config =
+        |at| (without_failover(&group, at).with_compare_interval(Duration::from_secs(1)), ());
+    let nodes = open_all::<Large>(config).await;
+    set_flaw(&nodes[2], 1).await;
+
+    let flaw = async || nodes[2].read(ReadLevel::Linearizable, |it| it.flaw.load(Relaxed)).await;
+    eventually_async("the third node is rebuilt", async || flaw().await == Ok(0)).await;
+}
