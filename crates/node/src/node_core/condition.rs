@@ -7,7 +7,7 @@ use std::time::Duration;
 use outrigger_replica::{RetentionWarning, StoreFault};
 
 use super::conditions::{
-    ArchiveFault, NotCompared, PendingMigration, Staleness, StateMismatch, Waiting,
+    ArchiveFault, NotCompared, PendingMigration, Staleness, StateMismatch, Waiting, WaitingFor,
 };
 use super::failure::Failure;
 use super::readiness::Readiness;
@@ -102,10 +102,11 @@ impl Condition {
     /// conditions are part of every start, rebuild or upgrade.
     #[must_use]
     pub const fn is_fault(&self) -> bool {
-        !matches!(
-            self,
-            Self::Waiting(_) | Self::Copy(_) | Self::PendingMigration(_) | Self::NotCompared(_)
-        )
+        match self {
+            Self::Waiting(waiting) => matches!(waiting.on, WaitingFor::Command),
+            Self::Copy(_) | Self::PendingMigration(_) | Self::NotCompared(_) => false,
+            _ => true,
+        }
     }
 
     /// Returns why a node with this condition is not ready, if it is not. Of several reasons, the

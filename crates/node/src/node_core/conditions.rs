@@ -49,8 +49,9 @@ pub enum WaitingFor {
     Join(JoinRefusal),
     /// A migration is running, or is about to.
     Migration,
-    /// A command has failed again after a restart, and no replica has applied it. The node waits for
-    /// a corrected program, or until an administrator skips the command.
+    /// A command has failed again after a restart, and no replica has got past it. The node waits
+    /// for a corrected program, or until an administrator skips the command. This is a
+    /// [fault](crate::Condition::is_fault).
     Command,
 }
 

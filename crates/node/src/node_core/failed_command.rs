@@ -13,7 +13,9 @@
 //! - If a replica has applied it, that one will never promise, so the promises are void.
 //!
 //! Only a node on which the command has failed can promise. A replica that has merely not reached
-//! it may have applied and acknowledged it before a crash.
+//! it may have applied and acknowledged it before a crash. So may one on which it fails now, if its
+//! program has changed. Each node therefore reports whether the command has *always* failed there,
+//! and the administrator is told when that is not known.
 //!
 //! The command stays in the log, so nodes keep the list of skipped commands for good, and adopt that
 //! of every node they hear from. A new node does so before it creates its vote.
@@ -53,6 +55,13 @@ impl SkipRecord {
     #[must_use]
     pub fn promise(&self) -> Option<CommandId> {
         self.failed.as_ref().filter(|_| self.is_promised).map(|command| command.id)
+    }
+
+    /// Withdraws the claim that the failed command has always failed, and returns that command if
+    /// there was such a claim. The result must be saved before the command is tried again.
+    pub(crate) fn take_always_failed(&mut self) -> Option<CommandId> {
+        let command = self.failed.as_mut()?;
+        std::mem::take(&mut command.has_always_failed).then_some(command.id)
     }
 }
 
@@ -172,7 +181,7 @@ impl NodeCore {
         }
 
         if !has_stopped {
-            self.skips.wanted.failed = Some(command);
+            self.skips.wanted.failed = Some(FailedCommand { has_always_failed: false, ..command });
         }
         self.skips.wanted.is_promised = true;
         self.skips.is_stopped = true;
@@ -219,6 +228,7 @@ impl NodeCore {
     fn resume_applying(&mut self) {
         self.skips.is_stopped = false;
         self.skips.wanted.is_promised = false;
+        self.skips.wanted.take_always_failed();
         self.tasks.cancel(Task::FailedCommand);
     }
 

@@ -13,6 +13,7 @@ use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 
+use super::context::ReplayEnd;
 use super::maintenance::MaintenanceTracker;
 use super::skips::{CommandFilter, Describe};
 use crate::parts::{Logged, Reassembly};
@@ -32,6 +33,7 @@ pub(super) struct CommandStore {
     large_command: MaintenanceTracker,
     filter: Arc<CommandFilter>,
     describe: Describe,
+    replay_end: ReplayEnd,
 }
 
 impl CommandStore {
@@ -47,11 +49,12 @@ impl CommandStore {
             large_command: MaintenanceTracker::default(),
             filter,
             describe,
+            replay_end: ReplayEnd::default(),
         }
     }
 
     fn apply_whole(&self, records: &[Record]) -> Result<(), StoreError> {
-        self.filter.apply(records, self.describe, |records| {
+        self.filter.apply(records, self.describe, &self.replay_end, |records| {
             if records.is_empty() { Ok(()) } else { self.store.apply(records) }
         })
     }
@@ -89,6 +92,7 @@ impl StateStore for CommandStore {
     }
 
     fn end_replay(&self, at: Lsn) {
+        self.replay_end.set(at);
         self.store.end_replay(at);
     }
 

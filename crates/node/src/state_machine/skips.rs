@@ -3,6 +3,9 @@
 //!
 //! The filter lies between the log and the store, so it serves every kind of state machine.
 //! [`crate::node_core`] decides what it lets through.
+//!
+//! The filter sees every attempt to apply a command, so it also knows whether all of them have
+//! failed. A replica's applied LSN cannot show that, because a crash takes it back to a checkpoint.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -12,6 +15,8 @@ use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
+
+use super::context::ReplayEnd;
 
 /// The most characters of a command, or of its error, that are kept for an administrator.
 const MAX_SHOWN_CHARS: usize = 400;
@@ -44,6 +49,10 @@ pub struct FailedCommand {
     pub contents: String,
     /// Why it has failed.
     pub cause: String,
+    /// Whether this replica knows that it has never applied the command. Otherwise it may have
+    /// acknowledged the write before a restart.
+    #[serde(default)]
+    pub has_always_failed: bool,
 }
 
 impl FailedCommand {
@@ -66,6 +75,8 @@ struct Rules {
     skipped: BTreeSet<CommandId>,
     held: Option<CommandId>,
     latest_failure: Option<FailedCommand>,
+    /// A command that has failed in all attempts of earlier processes, until this one tries it.
+    always_failed: Option<CommandId>,
 }
 
 impl CommandFilter {
@@ -73,6 +84,10 @@ impl CommandFilter {
         let mut rules = self.0.lock();
         rules.skipped.clone_from(skipped);
         rules.held = held;
+    }
+
+    pub(crate) fn set_always_failed(&self, command: Option<CommandId>) {
+        self.0.lock().always_failed = command;
     }
 
     pub(crate) fn skipped(&self) -> BTreeSet<CommandId> {
@@ -94,6 +109,7 @@ impl CommandFilter {
         &self,
         run: &[Record],
         describe: Describe,
+        replay_end: &ReplayEnd,
         apply: impl FnOnce(&[Record]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let find = |id: CommandId| {
@@ -101,11 +117,12 @@ impl CommandFilter {
             run.get(index).filter(|record| is(record, id))
         };
 
-        let rules = self.0.lock();
+        let mut rules = self.0.lock();
         if let Some(record) = rules.held.and_then(find) {
             return Err(StoreError::Held { lsn: record.lsn });
         }
         let has_skipped = rules.skipped.iter().any(|id| find(*id).is_some());
+        let always_failed = rules.always_failed.take_if(|id| find(*id).is_some());
         drop(rules);
 
         let result = if has_skipped {
@@ -120,12 +137,15 @@ impl CommandFilter {
             && let Some(record) = run.iter().find(|record| record.lsn == *lsn)
         {
             let (micros, contents) = describe(record);
+            let id = CommandId::of(record);
+            let is_first_attempt = !replay_end.covers(record.end);
             self.0.lock().latest_failure = Some(FailedCommand {
-                id: CommandId::of(record),
+                id,
                 lsn: *lsn,
                 micros,
                 contents: shortened(&contents),
                 cause: shortened(cause),
+                has_always_failed: is_first_attempt || always_failed == Some(id),
             });
         }
         result
@@ -140,5 +160,49 @@ fn shortened(text: &str) -> String {
     match text.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_wal::RecordFlag;
+
+    use super::*;
+
+    fn run() -> [Record; 1] {
+        [Record { lsn: Lsn(10), end: Lsn(20), flag: RecordFlag::Record, body: "a".into() }]
+    }
+
+    fn describe(_: &Record) -> (Option<u64>, String) {
+        (None, String::new())
+    }
+
+    /// Lets the command fail on a replica whose replay ends at `replayed`.
+    fn has_always_failed(filter: &CommandFilter, replayed: u64) -> bool {
+        let replay_end = ReplayEnd::default();
+        replay_end.set(Lsn(replayed));
+        let fail = |_: &[Record]| Err(StoreError::Command { lsn: Lsn(10), cause: String::new() });
+        filter.apply(&run(), describe, &replay_end, fail).unwrap_err();
+        filter.latest_failure().unwrap().has_always_failed
+    }
+
+    #[test]
+    fn a_command_that_fails_in_a_replay_may_have_been_applied_before() {
+        assert!(has_always_failed(&CommandFilter::default(), 10));
+        assert!(!has_always_failed(&CommandFilter::default(), 20));
+    }
+
+    #[test]
+    fn the_failures_of_earlier_processes_count_only_until_an_attempt_succeeds() {
+        let restarted = || {
+            let filter = CommandFilter::default();
+            filter.set_always_failed(Some(CommandId::of(&run()[0])));
+            filter
+        };
+        assert!(has_always_failed(&restarted(), 20));
+
+        let corrected = restarted();
+        corrected.apply(&run(), describe, &ReplayEnd::default(), |_| Ok(())).unwrap();
+        assert!(!has_always_failed(&corrected, 20));
     }
 }

@@ -34,6 +34,7 @@ impl BadCommand {
             micros: None,
             contents: String::new(),
             cause: "a simulated defect".to_owned(),
+            has_always_failed: false,
         }
     }
 }

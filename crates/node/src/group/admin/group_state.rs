@@ -304,6 +304,17 @@ impl GroupState {
         Ok(command)
     }
 
+    /// Returns the replicas that may have applied a failing command before a restart, and so may have
+    /// acknowledged its write.
+    #[must_use]
+    pub fn may_have_applied(&self, command: &FailedCommand) -> Vec<&str> {
+        let unproven = self.replica_reports().filter(|(_, node)| {
+            let failed = node.and_then(|node| node.failed_command.as_ref());
+            !failed.is_some_and(|failed| failed.id == command.id && failed.has_always_failed)
+        });
+        unproven.map(|(address, _)| address.as_str()).collect()
+    }
+
     /// Returns a replica that has got past a command.
     #[must_use]
     pub fn node_beyond(&self, command: &FailedCommand) -> Option<&NodeReport> {

@@ -63,7 +63,9 @@ impl<S: ReplicatedState> Shared<S> {
             local.vote.close();
         }
 
-        let options = self.core_options()?;
+        let mut options = self.core_options()?;
+        let always_failed = skips::take_always_failed(&local.config.data_dir, &mut options.skips)?;
+        local.command_filter.set_always_failed(always_failed);
         local.command_filter.set(&options.skips.skipped, options.skips.promise());
         let core = NodeCore::new(options, vote.clone(), generation_state, Micros(0));
         let (jobs, queued_jobs) = unbounded_channel();

@@ -1,4 +1,7 @@
 //! Tests of a group whose replicas fail at a command, and of the skip that gets it past.
+//!
+//! A skip once removed an acknowledged write, and claimed that no replica had applied it. All nodes
+//! had crashed, and had returned with a release in which the command failed.
 
 use outrigger_archive::{Location, Target};
 use outrigger_replica::ReadLevel;
@@ -7,7 +10,7 @@ use outrigger_wal::Lsn;
 
 use super::{Counters, Group, GroupState, add, wait_for_ready, wait_for_status};
 use crate::group::{Node, NodeConfig, Restore};
-use crate::node_core::{Failure, WaitingFor};
+use crate::node_core::{Condition, Failure, WaitingFor};
 
 fn config(group: &Group, index: usize) -> NodeConfig {
     let dir = group.dir.path().join(index.to_string());
@@ -53,6 +56,9 @@ async fn every_replica_backup_and_feed_skips_the_same_command() {
     let mut nodes = <[_; 3]>::from(tokio::join!(open(&group, 0), open(&group, 1), open(&group, 2)));
     assert_eq!(nodes[0].write(add("a")).await, Ok(1));
     nodes[0].create_restore_point("before").await.unwrap();
+    for node in &nodes {
+        wait_for_ready(node).await;
+    }
 
     let state = GroupState::read(&group.peers, None).await.unwrap();
     assert!(state.skippable_command().is_err());
@@ -66,9 +72,13 @@ async fn every_replica_backup_and_feed_skips_the_same_command() {
     let command = state.skippable_command().unwrap();
     assert_eq!(command.contents, r#"["a", 18446744073709551615]"#);
     assert!(command.cause.contains("overflow"), "{command:?}");
+    assert_eq!(state.may_have_applied(command), [""; 0]);
     for node in &nodes {
         wait_for_status(node, |status| {
-            status.waiting.as_ref().is_some_and(|waiting| waiting.on == WaitingFor::Command)
+            status.conditions().iter().any(|condition| {
+                matches!(condition, Condition::Waiting(it) if it.on == WaitingFor::Command)
+                    && condition.is_fault()
+            })
         })
         .await;
     }
@@ -98,6 +108,30 @@ async fn every_replica_backup_and_feed_skips_the_same_command() {
             crate::open_backup::<Counters>(&restore, group.dir.path().join(point), ()).await;
         assert_eq!(backup.unwrap().read(|state| state.0["a"]).unwrap(), expected);
     }
+}
+
+#[tokio::test]
+async fn a_command_that_fails_only_after_all_nodes_have_crashed_may_have_been_acknowledged() {
+    let group = Group::new(3);
+    let nodes = <[_; 3]>::from(tokio::join!(open(&group, 0), open(&group, 1), open(&group, 2)));
+    assert_eq!(nodes[0].write(add("a")).await, Ok(1));
+
+    // The command overflows only in a replay, which lacks this change.
+    for node in &nodes {
+        node.read(ReadLevel::Linearizable, |_| ()).await.unwrap();
+        node.take_snapshot().await.unwrap();
+        node.shared.running().unwrap().store.tamper(|state| state.0.clear());
+    }
+    assert_eq!(nodes[0].write(("a".to_owned(), u64::MAX)).await, Ok(u64::MAX));
+    drop(nodes);
+
+    let reopen = async |index| {
+        let open = async || Node::<Counters>::open(config(&group, index)).await;
+        eventually_async("the directory is free", open).await
+    };
+    let mut nodes = <[_; 3]>::from(tokio::join!(reopen(0), reopen(1), reopen(2)));
+    let state = supervise(&group, &mut nodes).await;
+    assert_eq!(state.may_have_applied(state.skippable_command().unwrap()), group.peers);
 }
 
 #[tokio::test]

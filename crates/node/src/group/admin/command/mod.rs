@@ -287,7 +287,9 @@ impl Session<'_> {
             Verb::AddNode { address, .. } => format!("add {address} to the group"),
             Verb::RemoveNode { address } => format!("remove {address} from the group"),
             Verb::Mark { name } => format!("create the restore point {name}"),
-            Verb::SkipCommand { lsn, .. } => describe_skip(self.command_to_skip(*lsn)?),
+            Verb::SkipCommand { lsn, .. } => {
+                describe_skip(&self.state, self.command_to_skip(*lsn)?)
+            }
         }))
     }
 
@@ -364,7 +366,7 @@ impl Session<'_> {
     }
 
     async fn skip(&self, command: &FailedCommand, is_confirmed: bool) -> Result<String, Error> {
-        let plan = describe_skip(command);
+        let plan = describe_skip(&self.state, command);
         match (is_confirmed, self.json) {
             (true, true) => {}
             (true, false) => output::print(plan),
@@ -378,16 +380,33 @@ impl Session<'_> {
         }
 
         self.state.skip(self.limit).await?;
-        Ok(format!("the command at LSN {} is skipped", command.lsn))
+
+        // With `--json`, this is all that the administrator gets to see.
+        let mut done = format!("the command at LSN {} is skipped", command.lsn);
+        if !self.state.may_have_applied(command).is_empty() {
+            done.push_str("; its write may have been acknowledged, and is lost");
+        }
+        Ok(done)
     }
 }
 
-fn describe_skip(command: &FailedCommand) -> String {
+fn describe_skip(state: &GroupState, command: &FailedCommand) -> String {
     let FailedCommand { lsn, contents, cause, .. } = command;
     let time = command.time().map(|time| humantime::format_rfc3339_seconds(time).to_string());
+    let acknowledged = match state.may_have_applied(command).join(", ") {
+        nodes if nodes.is_empty() => {
+            "by none of the present replicas, because it has always failed on each of them"
+                .to_owned()
+        }
+        nodes => format!(
+            "unknown, so the skip may lose an acknowledged write: {nodes} may have applied it \
+             before a restart; if the previous release of the program can apply it, run that instead"
+        ),
+    };
+
     format!(
-        "skip the command at LSN {lsn}, which no replica has applied\n   written = {}\n   command = \
-         {contents}\n   failure = {cause}",
+        "skip the command at LSN {lsn}, at which every replica waits\n   written = {}\n   command = \
+         {contents}\n   failure = {cause}\n   acknowledged = {acknowledged}",
         time.as_deref().unwrap_or("unknown")
     )
 }

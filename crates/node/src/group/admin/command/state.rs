@@ -54,7 +54,7 @@ fn command_warning(state: &GroupState, program: &str) -> Option<String> {
     let command = state.reports().find_map(|node| node.failed_command.as_ref())?;
     state.node_beyond(command).is_none().then(|| {
         format!(
-            "no replica has applied the command at LSN {}; deploy a corrected program, or see \
+            "no replica has got past the command at LSN {}; deploy a corrected program, or see \
              `{program} skip-command`",
             command.lsn
         )
