@@ -5,11 +5,12 @@ import json
 import select
 import subprocess
 
-from expectations import Fatal, expect, same, value
+from expectations import Fatal, Fault, expect, same, value
 from lab import PATIENCE, Process
 
 PORT = 17001
 REPEATED_WRITES = 12
+NAME_REUSED = "used for another command"
 
 SETTINGS = {
     # A busy machine must cause no failover.
@@ -181,14 +182,28 @@ class Group:
             same(node.name, self.read(node), self.rows)
 
     def compare_sessions(self):
-        """Repeats the latest writes with other contents, which must have no effect."""
+        """Repeats the latest writes, also with other contents. Neither may have an effect."""
         node = self.replicas()[0]
-        for name, reply in self.replies[-REPEATED_WRITES:]:
-            request = [["repeated", "x"], name]
+        latest = self.replies[-REPEATED_WRITES:]
+
+        for (name, reply), command in zip(reversed(latest), reversed(self.commands), strict=False):
             found, _ = self.lab.retry(
-                "a write is answered", lambda it=request: node.ask("write", it)
+                "a retry is answered", lambda it=(command, name): node.ask("write", it)
             )
-            same("the reply to a repeated write", found, reply)
+            same("the reply to a retry", found, reply)
+
+        def reuse(name):
+            try:
+                return node.ask("write", [["repeated", "x"], name])[0]
+            except Fault as fault:
+                if NAME_REUSED in str(fault):
+                    return NAME_REUSED
+                raise
+
+        # A node refuses the other contents only if its own program has applied the first write.
+        for name, reply in latest:
+            found = self.lab.retry("a reused name is answered", lambda it=name: reuse(it))
+            expect(found in (reply, NAME_REUSED), f"a reused name gets {found} instead of {reply}")
         same("after repeated writes", self.read(node), self.rows)
 
     def fail_over(self):

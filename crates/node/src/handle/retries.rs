@@ -36,6 +36,7 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, 
             Attempt::Overloaded => "the primary is overloaded".to_owned(),
             Attempt::ReplyLost(reason) => return Err(WriteError::ReplyLost { reason }),
             Attempt::SessionEnded => return Err(WriteError::SessionEnded),
+            Attempt::NameReused => return Err(WriteError::NameReused),
             Attempt::InvalidCommand(reason) if !may_be_written => {
                 return Err(WriteError::InvalidCommand { reason });
             }

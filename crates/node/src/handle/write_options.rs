@@ -39,7 +39,8 @@ impl WriteOptions {
 
     /// Names the write, so that its command takes effect at most once, however often it is
     /// repeated, and on whichever node. A repeated write gets the reply of the first one, and a
-    /// later token.
+    /// later token. Another command with the same name fails with
+    /// [`NameReused`](crate::WriteError::NameReused).
     ///
     /// Get `session` from [`Node::new_session`](crate::Node::new_session). Each of its commands needs another `sequence`, in ascending
     /// order. The group remembers the latest 256 replies of the latest 4,096 client sessions, so

@@ -14,19 +14,21 @@
 //! | rest of the key | value |
 //! |---|---|
 //! | 1, session | start of its last record, and the oldest known sequence number |
-//! | 2, session, sequence number | what is remembered of the write |
+//! | 2, session, sequence number | the result of the write in postcard, and its digest if it has one |
 //! | 3, start of a record | id of the session that ended there |
 
 mod by_sequence;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ciborium::tag::Captured;
 use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::by_sequence::BySequence;
 
@@ -50,6 +52,9 @@ fn issued_at(session: u128) -> Option<u64> {
     let lsn = (session % (1 << MARK_SHIFT)) >> LSN_SHIFT << LSN_UNIT_SHIFT;
     u64::try_from(lsn).ok().filter(|_| session >> MARK_SHIFT == ISSUED_MARK)
 }
+
+/// A lower tag is a part of the value's own encoding.
+const MIN_DIGEST: u64 = 256;
 
 const SESSION: u8 = 1;
 const WRITE: u8 = 2;
@@ -149,14 +154,30 @@ struct Session<T> {
     is_stored: bool,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(transparent)]
+/// The digest is stored where release 0.2 skips it, because a replica of that release may fetch the
+/// state during an upgrade: in CBOR as a tag on the value, and in a pair after the value. It would
+/// refuse an unknown field or key.
+#[derive(Clone, Debug)]
 struct Reply<T> {
     value: T,
+    digest: Option<NonZeroU64>,
     /// Whether the store has its pair. A busy client's writes are mostly forgotten before that, and
     /// then cost the store nothing.
-    #[serde(skip)]
     is_stored: bool,
+}
+
+impl<T: Serialize> Serialize for Reply<T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        Captured(self.digest.map(u64::from), &self.value).serialize(to)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Reply<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let Captured(tag, value) = Captured::deserialize(from)?;
+        let digest = tag.filter(|tag| *tag >= MIN_DIGEST).and_then(NonZeroU64::new);
+        Ok(Self { value, digest, is_stored: false })
+    }
 }
 
 /// The ids of ended sessions, and the records at which they ended.
@@ -219,6 +240,11 @@ impl<T: Clone> Sessions<T> {
         }
     }
 
+    /// Returns the digest that a decided write was inserted with.
+    pub(crate) fn digest(&self, name: WriteName) -> Option<NonZeroU64> {
+        self.open.get(&name.session)?.replies.get(name.sequence)?.digest
+    }
+
     /// Returns whether a write that counts as new may belong to a session which ended so long ago
     /// that even its id is forgotten.
     #[must_use]
@@ -247,6 +273,20 @@ impl<T: Clone> Sessions<T> {
 
     /// Remembers the result of a write whose record starts at `at`, unless its session has ended.
     pub fn insert(&mut self, name: WriteName, at: Lsn, value: T, limits: SessionLimits) {
+        self.insert_with_digest(name, at, value, None, limits);
+    }
+
+    /// As [`Self::insert`], with a number that identifies the contents of the write.
+    pub(crate) fn insert_with_digest(
+        &mut self,
+        name: WriteName,
+        at: Lsn,
+        value: T,
+        digest: Option<NonZeroU64>,
+        limits: SessionLimits,
+    ) {
+        debug_assert!(digest.is_none_or(|digest| digest.get() >= MIN_DIGEST));
+
         let WriteName { session: id, sequence } = name;
         if !self.open.contains_key(&id) {
             if self.ended.by_id.contains_key(&id) {
@@ -266,7 +306,7 @@ impl<T: Clone> Sessions<T> {
 
         let session = Arc::make_mut(self.open.entry(id).or_insert_with(|| Arc::new(begin())));
         session.last_used = at.0;
-        session.replies.insert(sequence, Reply { value, is_stored: false });
+        session.replies.insert(sequence, Reply { value, digest, is_stored: false });
 
         while let Some((sequence, reply)) =
             session.replies.pop_beyond(limits.writes_per_client.max(1))
@@ -387,7 +427,9 @@ impl<T: Clone + Serialize + DeserializeOwned> Sessions<T> {
             }
             (&WRITE, key) => {
                 let (session, sequence) = key.split_at_checked(16)?;
-                let reply = Reply { value: postcard::from_bytes(value).ok()?, is_stored: true };
+                let (value, rest) = postcard::take_from_bytes(value).ok()?;
+                let digest = if rest.is_empty() { None } else { NonZeroU64::new(number(rest)?) };
+                let reply = Reply { value, digest, is_stored: true };
                 let session = Arc::make_mut(self.open.get_mut(&id(session)?)?);
                 session.replies.insert(number(sequence)?, reply);
             }
@@ -411,7 +453,11 @@ impl<T> Session<T> {
 impl<T: Serialize> Reply<T> {
     fn encode(&self) -> Bytes {
         // Results are numbers or bytes, which always have an encoding.
-        postcard::to_vec(&self.value).unwrap_or_default().into()
+        let mut bytes = postcard::to_vec(&self.value).unwrap_or_default();
+        if let Some(digest) = self.digest {
+            bytes.extend(digest.get().to_be_bytes());
+        }
+        bytes.into()
     }
 }
 

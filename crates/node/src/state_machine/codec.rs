@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::byte_runs::ByteSequences;
 use super::encoding::{Complete, decode_cbor_message};
-use super::fingerprint::message_fingerprint;
+use super::fingerprint::{message_fingerprint, unordered_fingerprint};
 use super::layout::{CommandLayout, Order, is_self_describing};
 use super::strict::Pass;
 use super::write::WriteError;
@@ -135,6 +135,8 @@ pub struct CommandCodec<C, R> {
     pub(crate) encoding: CommandEncoding,
     pub(crate) command: MessageCodec<C>,
     pub(crate) reply: MessageCodec<R>,
+    /// Hashes a command for its [digest](super::command_digest).
+    pub(super) hash_command: fn(&C) -> Option<u64>,
     trace: fn(Order) -> CommandLayout,
 }
 
@@ -144,6 +146,7 @@ impl<C: Serialize + DeserializeOwned, R: Serialize + DeserializeOwned> CommandCo
             encoding,
             command: MessageCodec::new(encoding),
             reply: MessageCodec::new(encoding),
+            hash_command: |command| unordered_fingerprint(command).ok(),
             trace: CommandLayout::of::<C, R>,
         }
     }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::codec::{CommandCodec, CommandEncoding};
+use super::command_digest::ProgramId;
 use super::context::ReplayEnd;
 use super::entry::{self, Head, MigrationRecord};
 use super::external::backlog::{read_frame, write_frame};
@@ -142,6 +143,7 @@ fn write_entries() -> Outcome<Bytes> {
     // The sample has an ended client session and a skipped record. Only a write makes an open one
     // due.
     let mut history: History = sample("history");
+    history.program = Some(ProgramId(sample("program")));
     let named_write = entry::encode(CommandEncoding::Postcard, &sample("head"), &[])?;
     let codec = CommandCodec::new(CommandEncoding::Postcard);
     history.apply(&codec, &record(named_write.into()), &ReplayEnd::default(), |()| Ok(7_u8))?;

@@ -2,8 +2,8 @@
 //! latest command, the encoding of commands, and the records that were skipped as duplicates.
 //!
 //! This history is derived from the log alone and is part of every snapshot, so it is the same on
-//! all replicas. An on-disk store keeps it under keys that start with a zero byte. Besides the
-//! entries of [`Sessions`], there are these:
+//! all replicas, apart from the [digests](super::command_digest) of commands. An on-disk store keeps
+//! it under keys that start with a zero byte. Besides the entries of [`Sessions`], there are these:
 //!
 //! | rest of the key | value |
 //! |---|---|
@@ -20,6 +20,7 @@ use outrigger_wal::{Lsn, Record};
 use serde::{Deserialize, Serialize};
 
 use super::codec::{CommandCodec, CommandEncoding};
+use super::command_digest::{CommandDigest, ProgramId};
 use super::context::{ApplyContext, ReplayEnd};
 use super::entry::{self, Head, Stamp};
 use super::replies::WriteReply;
@@ -45,6 +46,9 @@ pub(super) struct History {
     /// The encoding of the commands so far, and of the replies in `sessions`; `None` before the
     /// first command, and in the snapshots of early 0.1, which had only postcard.
     encoding: Option<CommandEncoding>,
+    /// The program that takes the digests; `None` before the first named write of this process.
+    #[serde(skip)]
+    pub(super) program: Option<ProgramId>,
     /// Whether a store on disk has the entry of `encoding`.
     #[serde(skip)]
     is_encoding_stored: bool,
@@ -80,8 +84,9 @@ impl History {
         let context = self.context_of(record, head.stamp, replay_end);
         head.stamp.micros = self.micros;
 
+        let digest = head.name.and_then(|_| self.digest_of(codec, record, &command));
         if let Some(reply) =
-            WriteReply::of_repeated(&codec.reply, &self.sessions, head.name, record.lsn)
+            WriteReply::of_repeated(&codec.reply, &self.sessions, head.name, digest, record.lsn)
         {
             self.skipped.insert(record.end.0);
             self.forget_oldest_skips();
@@ -91,9 +96,26 @@ impl History {
         let reply = entry::attribute_failure(record, || context.scope(|| apply(command)))?;
         if let Some(name) = head.name {
             let encoded = entry::encode_reply(codec, record, &reply)?;
-            self.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
+            let digest = digest.map(|CommandDigest(digest)| digest);
+            self.sessions.insert_with_digest(name, record.lsn, encoded, digest, SESSION_LIMITS);
         }
         Ok((head, WriteReply::Reply(reply)))
+    }
+
+    /// Returns `None` if the embedder's serde code fails, which must not stop a replica at a command
+    /// that it can apply.
+    fn digest_of<C, R>(
+        &mut self,
+        codec: &CommandCodec<C, R>,
+        record: &Record,
+        command: &C,
+    ) -> Option<CommandDigest> {
+        let digest = || {
+            let program =
+                *self.program.get_or_insert_with(|| ProgramId::of_this_process(&codec.layout()));
+            Some(CommandDigest::new(program, (codec.hash_command)(command)?))
+        };
+        entry::catch_panic(record, digest).ok()?
     }
 
     fn forget_oldest_skips(&mut self) {

@@ -9,6 +9,7 @@ mod clone_thread;
 mod codec;
 #[cfg(test)]
 mod codec_tests;
+mod command_digest;
 mod context;
 mod depth;
 mod driven;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::codec::MessageCodec;
+use super::command_digest::CommandDigest;
 use super::entry::{Head, Stamp};
 use super::history::History;
 use crate::sessions::{Known, Sessions, WriteName};
@@ -48,6 +49,8 @@ pub(crate) enum WriteReply<R> {
     Forgotten,
     /// A named write whose client session has ended: it may have taken effect before.
     SessionEnded,
+    /// A named write whose name belongs to another command.
+    NameReused,
 }
 
 impl<R> WriteReply<R> {
@@ -56,14 +59,21 @@ impl<R> WriteReply<R> {
         codec: &MessageCodec<R>,
         sessions: &Sessions<Vec<u8>>,
         name: Option<WriteName>,
+        digest: Option<CommandDigest>,
         at: Lsn,
     ) -> Option<Self> {
         let name = name?;
+        let is_other_command = || {
+            let first = sessions.digest(name).map(CommandDigest);
+            first.zip(digest).is_some_and(|(first, digest)| first.is_of_other_command(digest))
+        };
+
         match sessions.find(name) {
             Known::New if sessions.has_expired(name.session, at) => Some(Self::SessionEnded),
             Known::New => None,
             Known::Forgotten => Some(Self::Forgotten),
             Known::SessionEnded { .. } => Some(Self::SessionEnded),
+            Known::Decided(_) if is_other_command() => Some(Self::NameReused),
             Known::Decided(bytes) => {
                 // An earlier release may have written a reply that this one cannot read. And no
                 // bytes stand for a reply that could not be encoded, unless they are its encoding.

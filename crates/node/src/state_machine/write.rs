@@ -64,6 +64,13 @@ pub enum WriteError {
          begin a new session"
     )]
     SessionEnded,
+    /// Another command has already taken effect under the name of this write. This one has had no
+    /// effect, and needs a sequence number of its own.
+    #[error(
+        "the command has had no effect, because its session and sequence number were used for \
+         another command; give each command a new sequence number"
+    )]
+    NameReused,
     /// The command would not reach `apply` as it was written: the encoding would alter it, it is
     /// nested too deeply, or the primary cannot decode it. Nothing was written, and
     /// repeating the write does not help. `serde_json::Value`, untagged enums, and flattened or
@@ -171,6 +178,7 @@ pub(crate) enum Attempt<R> {
     /// The command may have taken effect, but its reply is lost. Repeating it does not help.
     ReplyLost(String),
     SessionEnded,
+    NameReused,
     InvalidCommand(String),
     OlderReplica {
         required: u32,
@@ -194,6 +202,7 @@ impl<R> Attempt<R> {
                 Self::ReplyLost(reason.to_owned())
             }
             WriteReply::SessionEnded => Self::SessionEnded,
+            WriteReply::NameReused => Self::NameReused,
         }
     }
 }

@@ -80,6 +80,12 @@ impl Sampler {
 
     /// Chooses the variant of an enum. The first time, it plans a sample for each of the others.
     fn enter_enum(&mut self, key: &'static str, name: &str, variants: Names) -> &'static str {
+        // Ciborium presents an optional tag as this enum. Like any other option, it is filled.
+        if name == "@@TAG@@" {
+            self.open_enums.push(key);
+            return "@@TAGGED@@";
+        }
+
         if self.seen_enums.insert(key) {
             for variant in &variants[1..] {
                 // Enums of different modules may have the same name.

@@ -18,7 +18,7 @@ use super::state_mismatch_file::StateMismatchFile;
 use crate::error::{Error, ErrorKind};
 use crate::group::local_node::LocalNode;
 use crate::group::rpc::forwarded_write::ForwardedWrite;
-use crate::group::rpc::protocol::NodeResponse;
+use crate::group::rpc::protocol::{NAME_REUSED, NodeResponse};
 use crate::group::rpc::requests::{NodeRequests, NodeService};
 use crate::handle::{OpenState, no_replica};
 use crate::host::ReplicaDir;
@@ -234,6 +234,7 @@ fn response_of<S: ReplicatedState>(attempt: Attempt<S::Reply>) -> NodeResponse {
         Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
         Attempt::Overloaded => NodeResponse::Overloaded,
         Attempt::SessionEnded => NodeResponse::SessionEnded,
+        Attempt::NameReused => NodeResponse::Refused(NAME_REUSED.to_owned()),
         Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
         Attempt::OlderReplica { required, lowest } => {
             NodeResponse::OlderReplica { required, lowest }

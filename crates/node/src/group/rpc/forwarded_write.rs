@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use super::forwarding::UNEXPECTED_ANSWER;
-use super::protocol::{NodeRequest, NodeResponse};
+use super::protocol::{NAME_REUSED, NodeRequest, NodeResponse};
 use crate::group::{Shared, WriteOptions};
 use crate::state_machine::write::{Attempt, Write};
 use crate::state_machine::{CommandEncoding, ReplicatedState, ReplyId, ReplyTicket, WriteName};
@@ -161,6 +161,7 @@ fn attempt_of<S: ReplicatedState>(response: NodeResponse) -> Attempt<S::Reply> {
         NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
         NodeResponse::Overloaded => Attempt::Overloaded,
         NodeResponse::SessionEnded => Attempt::SessionEnded,
+        NodeResponse::Refused(reason) if reason == NAME_REUSED => Attempt::NameReused,
         NodeResponse::Refused(reason) => Attempt::InvalidCommand(reason),
         NodeResponse::OlderReplica { required, lowest } => {
             Attempt::OlderReplica { required, lowest }

@@ -186,6 +186,11 @@ pub(crate) enum NodeResponse {
     Compared(Lsn),
 }
 
+/// The reason in [`NodeResponse::Refused`] that stands for a reused name. It is a part of the
+/// protocol, and never changes. A node of release 0.2 would repeat a write until its timeout if the
+/// answer were a variant that it does not know.
+pub(crate) const NAME_REUSED: &str = "the name of the write was used for another command";
+
 /// Why the removal of a node that is not a member fails.
 pub(crate) const NO_MEMBER: &str = "the group has no member at this address";
 

@@ -56,6 +56,7 @@ async fn the_value_survives_a_failover_and_a_witness_never_touches_it() {
     assert_eq!(nodes[1].write_once(1, 1, Add(1, 5)).await, Ok(5));
     assert_eq!(nodes[1].write_once(1, 2, Add(1, 1)).await, Ok(6));
     let first = open(config(0), &tables[0]).await.unwrap();
+    assert_eq!(first.write_once(1, 1, Add(5, 1)).await, Err(crate::WriteError::NameReused));
     assert_eq!(balance(&first).await, Ok(6));
 
     // The repeated write is left out.

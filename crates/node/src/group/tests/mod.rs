@@ -296,6 +296,19 @@ async fn an_ended_session_has_its_own_error_on_every_node() {
 }
 
 #[tokio::test]
+async fn a_reused_name_has_its_own_error_on_every_node() {
+    let group = Group::new(3);
+    let (first, second, witness) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
+
+    for node in [&first, &second, &witness] {
+        assert_eq!(node.write_once(1, 1, add("b")).await, Err(WriteError::NameReused));
+        assert_eq!(node.write_once(1, 1, add("a")).await, Ok(1));
+    }
+    assert_eq!(first.write(add("b")).await, Ok(1));
+}
+
+#[tokio::test]
 async fn every_node_issues_sessions_that_work_on_all_others() {
     let group = Group::new(3);
     let (first, second, witness) = tokio::join!(group.open(0), group.open(1), group.open(2));

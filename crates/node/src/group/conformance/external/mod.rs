@@ -118,7 +118,8 @@ where
             Err(error) => return Some(Err(error)),
         };
         match group.nodes()[0].blocking().write_with(command, once) {
-            Ok(_) => Some(Ok(())),
+            // An earlier attempt has taken effect, with a command that was made at another time.
+            Ok(_) | Err(WriteError::NameReused) => Some(Ok(())),
             Err(WriteError::NotWritten { .. } | WriteError::InDoubt { .. }) => None,
             Err(error) => Some(Err(error.into())),
         }
