@@ -7,7 +7,8 @@
 //! shard. A restore keeps every shard within one period, regardless of clock skew.
 //!
 //! The latest period is *open* while no rows can move. The coordinator closes it before a migration
-//! starts.
+//! starts. From then on it ends, for each shard, at the last position that the shard has reported
+//! under that map.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -261,6 +262,36 @@ impl ClusterManifest {
         }
     }
 
+    /// Moves the end of the newest period for some of its shards, if it has this layout.
+    fn extend(&mut self, layout: &Layout, positions: &BTreeMap<i32, Position>) {
+        let Some(period) = self.periods.last_mut() else { return };
+
+        // The positions of two generations cannot be compared.
+        if period.layout.fingerprint() != layout.fingerprint()
+            || period.last_generation != self.cluster
+        {
+            return;
+        }
+
+        for (shard, position) in positions {
+            let last = period.last.positions.entry(*shard).or_insert(*position);
+            *last = (*position).max(*last);
+        }
+    }
+
+    /// Refuses a coordinator that has been replaced.
+    fn admit_coordinator(&mut self, epoch: u64) -> Result<()> {
+        if self.epoch > epoch {
+            return Err(ArchiveError::local(
+                "a newer coordinator writes to the archive. If it is that of a copy of this \
+                 cluster, stop the copy and restart this coordinator; else stop this one",
+            ));
+        }
+
+        self.epoch = epoch;
+        Ok(())
+    }
+
     /// Returns the shards of all periods and restore points. The newest layout lacks those of an
     /// expansion that was cancelled.
     pub(crate) fn shards(&self) -> BTreeSet<i32> {
@@ -364,14 +395,7 @@ impl Archive {
         cut: Option<&ConsistentCut>,
     ) -> Result<()> {
         self.change_cluster(cluster, |manifest| {
-            if manifest.epoch > epoch {
-                return Err(ArchiveError::local(
-                    "a newer coordinator writes to the archive. If it is that of a copy of this \
-                     cluster, stop the copy and restart this coordinator; else stop this one",
-                ));
-            }
-
-            manifest.epoch = epoch;
+            manifest.admit_coordinator(epoch)?;
             manifest.observe(layout, is_open, cut);
 
             // Each row migration adds a period. Checking one shard is enough to find the expired
@@ -385,6 +409,26 @@ impl Archive {
                 manifest.periods.retain(|period| !period.has_expired(&shard));
                 manifest.periods.push(newest);
             }
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    /// Records positions that some shards have had under the recorded layout, while others were
+    /// silent. Any positions under one partition map can be restored together.
+    ///
+    /// # Errors
+    /// As [`Self::record_layout`].
+    pub fn record_positions(
+        &self,
+        cluster: ClusterId,
+        epoch: u64,
+        layout: &Layout,
+        positions: &BTreeMap<i32, Position>,
+    ) -> Result<()> {
+        self.change_cluster(cluster, |manifest| {
+            manifest.admit_coordinator(epoch)?;
+            manifest.extend(layout, positions);
             Ok(())
         })?;
         Ok(())
@@ -425,6 +469,19 @@ mod tests {
         let clamped =
             manifest.periods.iter().map(|period| period.clamp(0, at(35), &GENERATIONS).lsn);
         assert_eq!(Vec::from_iter(clamped), [20, 40]);
+    }
+
+    #[test]
+    fn a_shard_advances_without_a_cut_only_under_the_recorded_map() {
+        let mut manifest = ClusterManifest::default();
+        observe(&mut manifest, 1, CLOSED, Some(10));
+        let layout = manifest.periods[0].layout.clone();
+
+        manifest.extend(&layout, &[(0, at(20))].into());
+        manifest.extend(&layout, &[(0, at(15))].into());
+        manifest.extend(&Layout::default(), &[(0, at(30))].into());
+        assert_eq!(manifest.periods[0].clamp(0, at(40), &GENERATIONS), at(20));
+        assert_eq!(manifest.periods[0].last.began, Time(10), "the silent shards may lack more");
     }
 
     #[test]

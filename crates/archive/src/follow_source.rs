@@ -6,13 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_wal::LogId;
+use bytes::Bytes;
+use outrigger_wal::{LogId, RecordFlag};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Uptime;
-use crate::cluster_manifest::Layout;
+use crate::cluster_manifest::{Layout, Period};
 use crate::error::{ArchiveError, Result};
 use crate::inventory::{Inventory, Plan, ShardPlan};
+use crate::log_reader::records;
 use crate::manifest::{Manifest, not_archived};
 use crate::target::{Target, Time};
 use crate::timeline::Timeline;
@@ -48,6 +50,12 @@ impl FollowedLog {
         }
         manifest.timeline(self.timeline)
     }
+}
+
+/// Returns the LSN of a timeline up to which a site that follows this period gets.
+pub(crate) fn followed_end(period: &Period, manifest: &Manifest, timeline: &Timeline) -> u64 {
+    let end = timeline.end();
+    period.clamp(manifest.shard, end, &manifest.generations_of(end)).lsn.min(end.lsn)
 }
 
 /// A sample of the source's activity. A primary that can reach its archive updates it in every
@@ -119,6 +127,47 @@ impl FollowSource {
         }
 
         Ok(Some(Self { layout: plan.layout.fingerprint(), shards }))
+    }
+
+    /// Counts the archived commits that a site with this history cannot follow. A commit counts
+    /// if `is_client_write` holds for one of its records.
+    ///
+    /// # Errors
+    /// The archive does not have this history, or the log after it cannot be read.
+    pub fn count_unfollowed(
+        &self,
+        inventory: &Inventory,
+        is_client_write: fn(&Bytes) -> bool,
+    ) -> Result<u64> {
+        let period = inventory.cluster.period(self.layout)?;
+        let mut commits = 0;
+
+        for manifest in &inventory.manifests_since(period)? {
+            let own = match self.shards.get(&manifest.shard) {
+                Some(followed) => followed.timeline_in(manifest)?.number,
+                None => 0,
+            };
+
+            for timeline in manifest.timelines().filter(|timeline| timeline.number >= own) {
+                let to = timeline.tip.lsn;
+                let mut from = timeline.extents.first().map_or(to, |first| first.from);
+                if timeline.number == own {
+                    from = from.max(followed_end(period, manifest, timeline));
+                }
+
+                let mut has_write = false;
+                inventory.archive.read_log(manifest, timeline, from, to, |block| {
+                    for record in records(&block, from, to)? {
+                        has_write |= is_client_write(&record.body);
+                        if record.flag != RecordFlag::BatchContinues {
+                            commits += u64::from(std::mem::take(&mut has_write));
+                        }
+                    }
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(commits)
     }
 
     /// Samples the source's activity.

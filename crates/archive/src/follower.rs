@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::error::{ArchiveError, Result};
-use crate::follow_source::FollowSource;
+use crate::follow_source::{FollowSource, followed_end};
 use crate::log_reader::records;
 use crate::target::Time;
 use crate::worker::{Failure, block_on, spawn};
@@ -281,8 +281,7 @@ impl Task {
         // ORDER: if the period is still open now, no rows have moved in the log of that manifest.
         let cluster = self.archive.cluster_manifest()?;
         let period = cluster.period(self.source.layout)?;
-        let generations = manifest.generations_of(timeline.end());
-        let to = period.clamp(shard, timeline.end(), &generations).lsn.min(timeline.tip.lsn);
+        let to = followed_end(period, &manifest, timeline);
         self.archive.read_log(&manifest, timeline, cursor.lsn, to, |block| {
             self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
             self.repeat(&block, to, cursor)

@@ -18,6 +18,7 @@ use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
 use crate::options::ArchiveOptions;
 use crate::retention::expire;
+use crate::tail::{LatestPlan, Reconcile};
 use crate::target::{Target, Time};
 use crate::timeline::{Branch, Position, Snapshot, Window};
 
@@ -127,6 +128,10 @@ pub struct Inventory {
     /// The manifests and copies that are missing or corrupt.
     pub(crate) lost: Vec<String>,
     pub(crate) accepts_nearest: bool,
+    /// See [`Self::retain_shard`].
+    pub(crate) only_shard: Option<i32>,
+    /// See [`Self::reconcile_with`].
+    pub(crate) reconcile: Option<Reconcile>,
     /// A warning to show to every user of this inventory.
     pub warning: Option<&'static str>,
 }
@@ -184,6 +189,8 @@ impl Inventory {
             shards,
             lost: lost.collect(),
             accepts_nearest: false,
+            only_shard: None,
+            reconcile: None,
             warning: is_short
                 .then_some("this copy of an archive lacks the last uploads of its original"),
         })
@@ -234,8 +241,22 @@ impl Inventory {
         })
     }
 
+    /// Returns whether rows may have been moving when the archive was last written.
+    #[must_use]
+    pub fn is_expanding(&self) -> bool {
+        self.cluster.periods.last().is_some_and(|period| !period.is_open)
+    }
+
+    /// Lets the latest state of a key-value store go on after the last cut of an expansion. Its
+    /// layout may then be one that the source never had, so a second site cannot follow from it.
+    pub fn reconcile_with(&mut self, reconcile: Reconcile) {
+        self.reconcile = Some(reconcile);
+    }
+
     /// Limits all plans to one shard, so that the loss of others does not matter.
     pub fn retain_shard(&mut self, shard: i32) {
+        self.only_shard = Some(shard);
+
         let ClusterManifest { periods, points, uncut_shards, .. } = &mut self.cluster;
         uncut_shards.retain(|other| *other == shard);
         for period in periods {
@@ -324,12 +345,25 @@ impl Inventory {
     /// # Errors
     /// [`ArchiveError::NotRestorable`] if the archive lacks it, or the log cannot be read.
     pub fn plan(&self, target: &Target) -> Result<Plan> {
-        if self.accepts_nearest {
-            return self.plan_nearest(target);
+        let plan = if self.accepts_nearest {
+            self.plan_nearest(target)?
+        } else {
+            self.plan_consistent(target)?
+        };
+        if *target != Target::Latest {
+            return Ok(plan);
         }
 
-        let plan = self.plan_consistent(target)?;
-        match self.cut_short_by(&plan).filter(|_| *target == Target::Latest) {
+        // After corruption, the nearest state is an earlier moment, at which all shards stay.
+        let is_newest_cut = self.plan_latest().as_ref() == Some(&plan);
+        let LatestPlan { plan, cut_short } = match self.reconcile {
+            Some(reconcile) if plan.layout.is_key_value && is_newest_cut => {
+                self.add_tails(plan, reconcile)?
+            }
+            _ => LatestPlan { cut_short: self.cut_short_by(&plan), plan },
+        };
+
+        match cut_short.filter(|_| !self.accepts_nearest) {
             Some(shard) => Err(ArchiveError::NotRestorable(format!(
                 "the archive has later commits of content {shard}, but no state of all contents \
                  that includes them, because the cluster was being expanded. It reaches {}; give a \
@@ -341,7 +375,7 @@ impl Inventory {
     }
 
     /// Returns a shard whose archived log goes on after the end of a plan, or is not in it at all.
-    fn cut_short_by(&self, plan: &Plan) -> Option<i32> {
+    pub(crate) fn cut_short_by(&self, plan: &Plan) -> Option<i32> {
         let is_cut_short = |manifest: &&Manifest| {
             let planned = plan.shards.iter().find(|planned| planned.shard == manifest.shard);
             let archived = manifest.windows().next().map(|window| window.end);

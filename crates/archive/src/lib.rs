@@ -53,6 +53,8 @@ mod skipped;
 mod snapshot;
 #[expect(missing_docs, reason = "internal")]
 mod source;
+#[expect(missing_docs, reason = "internal")]
+mod tail;
 mod target;
 #[cfg(test)]
 #[cfg(feature = "directory")]
@@ -89,6 +91,7 @@ pub mod internals {
     pub use crate::replica_source::confirmed_position;
     pub use crate::skipped::SkippedCommands;
     pub use crate::source::{Source, View};
+    pub use crate::tail::{Reconcile, Reconciled, Tail};
     pub use crate::timeline::Position;
     pub use crate::uploader::Uploader;
     pub use crate::url::ArchiveUrl;

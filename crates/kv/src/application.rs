@@ -10,6 +10,7 @@ use outrigger_node::internals::OpenStore;
 use outrigger_replica::{StateStore, StoreError};
 use tokio::sync::watch;
 
+use crate::buckets::is_client_write;
 use crate::lsm::follow_marks::LsmMarks;
 use crate::lsm::{LsmOptions, LsmStore};
 use crate::migration::Mover;
@@ -65,5 +66,5 @@ pub fn start_router(
     let task = Box::pin(async move {
         tokio::join!(router.watch(), mover.run());
     });
-    ClientRouter { requests, task }
+    ClientRouter { requests, task, is_client_write }
 }

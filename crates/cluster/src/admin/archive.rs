@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::record::CODEC;
 
-/// A request to read or change the cluster's own archive.
+/// A request to read or change the cluster's own archive, or to read that of its source.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ArchiveRequest {
     /// Read objects. The result may not fit into one message, so only its first part is returned.
@@ -22,6 +22,9 @@ pub enum ArchiveRequest {
         id: ReadId,
     },
     Change(ArchiveChange),
+    /// Count the commits in the archive of a second site's source that a promotion leaves out. The
+    /// answer is a little-endian `u64`.
+    CountUnfollowed,
 }
 
 /// The random id under which the coordinator keeps the remaining parts of a read.

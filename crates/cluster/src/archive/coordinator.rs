@@ -8,7 +8,8 @@
 //! - on a [second site](super::second_site), one follows the expansions of the source.
 //!
 //! They start anew when the epoch or the settings change. No failover waits for any of them. Only
-//! an expansion does: its rows move once the archive knows that they may.
+//! an expansion does: its rows move once the archive knows that they may, and leave their old shard
+//! once the archive can restore them on the new one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -52,6 +53,7 @@ type Submit = Arc<dyn Fn(Change) + Send + Sync>;
 pub(crate) struct ClusterArchive {
     client: RpcClient,
     submit: Submit,
+    is_client_write: fn(&Bytes) -> bool,
     running: Option<Running>,
 }
 
@@ -85,6 +87,8 @@ pub(super) struct ArchiveTasks {
     pub(super) report: Mutex<ArchiveReport>,
     /// The number of shards to which the archive lets rows move; `None` until it knows the layout.
     pub(super) recorded_shards: Mutex<Option<usize>>,
+    /// See [`ClusterArchive::archived_version`].
+    pub(super) archived_version: Mutex<u64>,
     /// The handle for verification and commands, whose long reads must not delay the layout.
     reader: OnceLock<Archive>,
     verifier: Verifier,
@@ -118,8 +122,12 @@ impl Assignment {
 }
 
 impl ClusterArchive {
-    pub(crate) fn new(client: RpcClient, submit: Submit) -> Self {
-        Self { client, submit, running: None }
+    pub(crate) fn new(
+        client: RpcClient,
+        submit: Submit,
+        is_client_write: fn(&Bytes) -> bool,
+    ) -> Self {
+        Self { client, submit, is_client_write, running: None }
     }
 
     /// Returns the epoch for moves of rows. It exceeds those that restored stores have seen.
@@ -179,6 +187,7 @@ impl ClusterArchive {
             encoded_settings,
             report,
             recorded_shards: Mutex::default(),
+            archived_version: Mutex::default(),
             reader: OnceLock::new(),
             verifier: Verifier::default(),
             relay: RelayServer::default(),
@@ -203,6 +212,17 @@ impl ClusterArchive {
         let Some(tasks) = self.tasks() else { return false };
         tasks.encoded_settings == *encoded
             && *tasks.recorded_shards.lock() == Some(state.shards.len())
+    }
+
+    /// Returns the version of the newest partition map with moves that the archive is known to
+    /// restore, or `u64::MAX` if the cluster has no archive.
+    pub(crate) fn archived_version(&self, state: &CatalogState) -> u64 {
+        let Some(encoded) = &state.archive_settings else { return u64::MAX };
+        match self.tasks().filter(|tasks| tasks.encoded_settings == *encoded) {
+            Some(tasks) if tasks.settings.location.is_none() => u64::MAX,
+            Some(tasks) => *tasks.archived_version.lock(),
+            None => 0,
+        }
     }
 
     /// Returns whether further moves of rows should wait for a restore point. Its cut needs a
@@ -230,6 +250,24 @@ impl ClusterArchive {
             activity.obstacle =
                 follow.next_source(shards, &source).err().map(|error| error.to_string());
             Ok(activity)
+        }))
+    }
+
+    /// Counts the commits in the source's archive that a promotion of this second site leaves out.
+    pub(crate) fn count_unfollowed(
+        &self,
+    ) -> Option<impl Future<Output = Result<u64, ArchiveError>> + use<>> {
+        let ArchiveTasks { settings, catalog, .. } = &**self.tasks()?;
+        let follow = settings.follow.clone()?;
+        let shards = catalog.read(|state| state.shards.len());
+        let is_client_write = self.is_client_write;
+
+        Some(detached(move || {
+            let inventory = Inventory::read(&Archive::open(&follow.location)?)?;
+
+            // A site that cannot cross an expansion is promoted with the layout that it has.
+            let expanded = follow.next_source(shards, &inventory).unwrap_or_default();
+            expanded.unwrap_or(follow.source).count_unfollowed(&inventory, is_client_write)
         }))
     }
 

@@ -4,7 +4,8 @@
 //! which positions in them. After each survey, the recorder writes the layout together with a
 //! *cut*: a position in each shard's log, all taken while the partition map did not change.
 //!
-//! While rows move, the archive can be restored only up to the latest cut. Once the layout is
+//! While rows move, all shards can be restored to one moment only up to the latest cut, and a
+//! second site follows each shard only up to its last recorded position. Once the layout is
 //! settled, its *period* stays open: as soon as the shards have uploaded its first cut, their
 //! further uploads alone extend it. The period must be closed before rows move again, so an
 //! expansion waits for the recorder.
@@ -67,6 +68,9 @@ impl<'a> LayoutRecorder<'a> {
         self.uploaded =
             self.uploaded.filter(|uploaded| survey.is_settled && *uploaded == fingerprint);
 
+        let moving_map = survey.layout.map.as_ref().filter(|map| map.moves.is_some());
+        let moving_version = moving_map.filter(|_| survey.cut.is_some()).map(|map| map.version);
+
         let is_up_to_date = survey.is_settled && self.is_recently_recorded(fingerprint);
         if !is_up_to_date && let Some(location) = self.tasks.settings.location.clone() {
             // An error is in the report now, and the next survey brings another attempt.
@@ -78,6 +82,14 @@ impl<'a> LayoutRecorder<'a> {
         // ORDER: the archive has closed its period before rows may move to new shards, and lists
         // those of an embedder's program before its clients are shown them.
         *self.tasks.recorded_shards.lock() = Some(ready_shards);
+
+        let archived_version = *self.tasks.archived_version.lock();
+        if let Some(version) = moving_version
+            && version > archived_version
+            && self.upload_first_cut().await
+        {
+            *self.tasks.archived_version.lock() = version;
+        }
 
         let awaits_upload = self.open_period.is_some() && self.uploaded.is_none();
         if awaits_upload && self.upload_first_cut().await {
@@ -141,7 +153,7 @@ impl<'a> LayoutRecorder<'a> {
         must_exist: bool,
     ) -> Result<Archive, ArchiveError> {
         let ArchiveTasks { cluster, epoch, .. } = *self.tasks;
-        let Survey { layout, cut, is_settled, .. } = survey;
+        let Survey { layout, cut, partial_cut, is_settled, .. } = survey;
         let handle = self.archive.take();
 
         detached(move || {
@@ -154,6 +166,9 @@ impl<'a> LayoutRecorder<'a> {
             }
 
             archive.record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())?;
+            if !is_settled && !partial_cut.is_empty() {
+                archive.record_positions(cluster, epoch, &layout, &partial_cut)?;
+            }
             Ok(archive)
         })
         .await

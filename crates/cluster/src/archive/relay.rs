@@ -79,6 +79,7 @@ impl RelayServer {
                 })?;
                 Ok(self.next_part(read))
             }
+            ArchiveRequest::CountUnfollowed => Err(failed("this cluster follows no archive")),
         }
     }
 

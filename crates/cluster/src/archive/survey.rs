@@ -3,6 +3,7 @@
 //! Each instance answers with the status of its archiver, and a primary also with its position in
 //! the log. The positions form a *consistent cut*, a point to which all shards can be restored
 //! together, if every shard has reported one and the partition map was the same before and after.
+//! If some are silent, the positions of the others still show how far they got under that map.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,6 +31,8 @@ pub(super) struct Survey {
     pub(super) layout: Layout,
     /// `None` if a primary did not answer, or the partition map changed meanwhile.
     pub(super) cut: Option<ConsistentCut>,
+    /// The positions of the primaries that have answered, if there is no cut only for want of others.
+    pub(super) partial_cut: BTreeMap<i32, Position>,
     /// Whether no expansion is under way: no rows are moving, and every shard is in the layout.
     pub(super) is_settled: bool,
     /// Whether an instance has written to the archive's URL before; `None` if none answered.
@@ -144,16 +147,6 @@ impl Answers {
         }
         self.reports.entry(shard).or_default().push(report);
     }
-
-    /// Returns whether the positions form a cut of `layout`, which was read before they were taken.
-    fn is_consistent_cut(&self, layout: &Layout, catalog: &Catalog) -> bool {
-        let is_complete = layout.map.is_some()
-            && layout.shards.iter().all(|shard| self.positions.contains_key(shard));
-
-        // ORDER: the layout is read again after all positions were taken. If it has changed, rows
-        // may have moved between two shards' positions.
-        is_complete && !is_in_transit(catalog, layout) && *layout == catalog.read(self::layout)
-    }
 }
 
 /// Runs surveys, and reuses its connections from one to the next.
@@ -180,12 +173,26 @@ impl Surveyor {
             answers.add(&from, outcome);
         }
 
-        let is_cut = answers.is_consistent_cut(&layout, catalog);
-        let Answers { reports, positions, has_archive, .. } = answers;
+        // ORDER: the layout is read again after all positions were taken. If it has changed, rows
+        // may have moved between two shards' positions.
+        let Answers { reports, mut positions, has_archive, .. } = answers;
+        if is_in_transit(catalog, &layout) || layout != catalog.read(self::layout) {
+            positions.clear();
+        }
+
+        let is_cut = layout.map.is_some()
+            && !positions.is_empty()
+            && layout.shards.iter().all(|shard| positions.contains_key(shard));
+        let cut = is_cut.then(|| ConsistentCut {
+            began,
+            ended: Time::now(),
+            positions: std::mem::take(&mut positions),
+        });
         let has_no_moves = layout.map.as_ref().is_some_and(|map| map.moves.is_none());
         Survey {
             has_archive,
-            cut: is_cut.then(|| ConsistentCut { began, ended: Time::now(), positions }),
+            cut,
+            partial_cut: positions,
             is_settled: has_no_moves && reports.keys().eq(&layout.shards),
             shards: reports.iter().map(|(shard, all)| merge(ShardId(*shard), all)).collect(),
             layout,

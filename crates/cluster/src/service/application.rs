@@ -55,6 +55,9 @@ pub struct ClientRouter {
     pub requests: Arc<dyn RoutedRequests>,
     /// Runs until the coordinator's process exits.
     pub task: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Returns whether a record of a shard's log may be the write of a client, as opposed to one
+    /// that only moves rows.
+    pub is_client_write: fn(&bytes::Bytes) -> bool,
 }
 
 /// Starts the router, with the routing tables, the place of the partition map, and the certificate

@@ -38,6 +38,9 @@ pub struct MoveConditions {
     pub has_inherited_expansion: bool,
     /// Whether all planned shards exist, and the archive knows of them. New moves begin only then.
     pub is_layout_complete: bool,
+    /// The version of the newest partition map that the archive can restore; `u64::MAX` without an
+    /// archive. A shard must keep the rows that it has given away under a later map.
+    pub archived_version: u64,
     /// Whether the expansion was cancelled, before any row had a new owner. The service then has to
     /// record a map without moves, also while the shards are down.
     pub is_cancelled: bool,

@@ -10,7 +10,9 @@
 //!   target acquires them.
 //! - A bucket changes its owner only after the source's log records its release and the target's
 //!   log has all its rows.
-//! - The source deletes its rows only after that.
+//! - The source deletes its rows only after that, and once the cluster's archive, if it has one,
+//!   can restore them on the target. Otherwise a target that falls silent would keep the source's
+//!   later commits from being restored.
 //!
 //! This file decides the steps, and does no I/O. [`ownership_check`] precedes them.
 //!
@@ -74,7 +76,7 @@ const HANDOFF_THRESHOLD: u32 = 64;
 const MAX_CATCH_UP_ROUNDS: u32 = 50;
 /// Pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Interval for checking whether a target is ready.
+/// Interval for checking whether a target, or the archive, is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The map version under which a target releases buckets while they are refilled. A normal move
 /// never releases under the first map, so a later attempt can recognize an unfinished refill.
@@ -267,7 +269,11 @@ pub(crate) struct BucketMigration {
     epoch: u64,
     number: u64,
     max_rate_bytes: u64,
+    /// The newest map that the archive can restore.
+    archived_version: MapVersion,
     task: Option<BucketGroup>,
+    /// A group that has moved, and waits for the archive. The ownership check goes on meanwhile.
+    unarchived: Option<BucketGroup>,
     check: OwnershipCheck,
     /// Whether the last attempt was a failed step of the ownership check. If so, a move runs next.
     has_check_failed: bool,
@@ -287,7 +293,9 @@ impl BucketMigration {
             epoch,
             number: 0,
             max_rate_bytes,
+            archived_version: MapVersion(u64::MAX),
             task: None,
+            unarchived: None,
             check: OwnershipCheck::default(),
             has_check_failed: false,
             is_cancelled: false,
@@ -346,11 +354,20 @@ impl BucketMigration {
                 return Some(action);
             }
 
-            self.task = self.next_group(map, ready);
+            self.task = self.unarchived.take().or_else(|| self.next_group(map, ready));
             if self.task.is_none() && map.moves().next().is_some() {
                 self.last_error = Some("the target contents are not in sync yet".to_owned());
                 self.not_before = self.now.plus(READY_POLL_INTERVAL);
             }
+        }
+
+        let is_unarchived = |task: &mut BucketGroup| {
+            task.stage == Stage::RenewSourceToken && task.since(map) > self.archived_version
+        };
+        if let Some(task) = self.task.take_if(is_unarchived) {
+            self.unarchived = Some(task);
+            self.last_error = Some("the archive does not have the moved rows yet".to_owned());
+            self.not_before = self.now.plus(READY_POLL_INTERVAL);
         }
 
         let action = self.current_action(map);
@@ -570,12 +587,14 @@ impl BucketMigration {
     /// Ends the attempt and the pause for its rate limit, because rows must not move at the moment.
     pub(crate) fn interrupt(&mut self) {
         self.task = None;
+        self.unarchived = None;
         self.in_flight = false;
         self.not_before = self.now;
     }
 
     fn fail(&mut self, text: String) {
         self.has_check_failed = self.task.take().is_none();
+        self.unarchived = None;
         self.last_error = Some(text);
         self.not_before = self.now.plus(RETRY_PAUSE);
     }

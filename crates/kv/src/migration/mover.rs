@@ -67,6 +67,7 @@ impl Mover {
             }
 
             self.steps.max_rate_bytes = conditions.max_rate_bytes;
+            self.steps.archived_version = MapVersion(conditions.archived_version);
             self.steps.is_cancelled = conditions.is_cancelled;
             self.steps.set_rechecks(Rechecks {
                 epochs: conditions.recheck_epochs.clone(),

@@ -22,9 +22,8 @@ mod decide;
 mod follow_mark;
 mod memory;
 
-pub(crate) use bucket_ownership::{
-    BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipVersion,
-};
+pub(crate) use bucket_ownership::{BucketOwnership, Ownership, OwnershipVersion};
+pub use bucket_ownership::{MoveToken, OwnershipChange};
 pub(crate) use client_sessions::ClientSessions;
 pub use client_sessions::WriteStatus;
 pub(crate) use codec::MAX_KEY_BYTES;

@@ -105,7 +105,10 @@ impl EarlierRestore {
         }
 
         let archive = Archive::open(&request.from)?;
-        let inventory = Inventory::for_restore(&archive, request.accepts_nearest)?;
+        let mut inventory = Inventory::for_restore(&archive, request.accepts_nearest)?;
+        if !request.follows {
+            inventory.reconcile_with(outrigger_kv::internals::reconcile);
+        }
         if let Some(warning) = inventory.warning {
             print_error(format_args!("warning: {warning}"));
         }

@@ -1,4 +1,4 @@
-//! The archive of one shard in an unreliable object store.
+//! The archive of one shard in an unreliable object store, and then that of an [`expansion`].
 //!
 //! The shipped uploader, maintenance, verification and restore run here. The replicas are a model
 //! with real blocks and stores; [`crate::shard_sim`] proves their protocol. Each task has a thread,
@@ -6,6 +6,7 @@
 //! the same run.
 
 mod checks;
+mod expansion;
 mod object_store;
 mod replicas;
 mod scheduler;
@@ -28,7 +29,7 @@ use self::scheduler::Scheduler;
 use crate::panics::catch_panic;
 
 /// The events that each suite must exercise.
-pub const ARCHIVE_EVENTS: [&str; 17] = [
+pub const ARCHIVE_EVENTS: [&str; 21] = [
     "accepted losses",
     "commits of an old primary",
     "deleted objects",
@@ -39,10 +40,14 @@ pub const ARCHIVE_EVENTS: [&str; 17] = [
     "log recycled before its upload",
     "names that were taken",
     "outages",
+    "promotions that would leave out commits",
     "restarts",
+    "restores beyond the last cut",
     "restores of a point",
     "restores of a time",
     "restores of the latest state",
+    "restores that stop before a deletion",
+    "shards that fell silent in an expansion",
     "swaps that lost",
     "timeouts whose write took effect",
     "writes to a full bucket",
@@ -69,9 +74,19 @@ pub struct ArchiveOutcome {
 #[must_use]
 pub fn run_archive(seed: u64, disabled: Option<Rule>) -> ArchiveOutcome {
     let sim = Arc::new(Scheduler::new(seed, 3 + 2 * REPLICAS));
-    let result = catch_panic(|| simulate(&sim, disabled));
+    let cluster_sim = Arc::new(Scheduler::new(seed, 1));
+    let result = catch_panic(|| {
+        simulate(&sim, disabled)?;
+        expansion::simulate(&cluster_sim)
+    });
 
-    let (counts, trace) = sim.take_records();
+    let (mut counts, mut trace) = sim.take_records();
+    let (cluster_counts, cluster_trace) = cluster_sim.take_records();
+    for (event, count) in cluster_counts {
+        *counts.entry(event).or_default() += count;
+    }
+    trace.push_str(&cluster_trace);
+
     ArchiveOutcome { panicked: result.is_err(), violation: result.flatten().err(), counts, trace }
 }
 

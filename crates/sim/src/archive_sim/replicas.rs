@@ -14,7 +14,7 @@ use outrigger_replica::{Identity, StateStore};
 use outrigger_wal::internals::PAGE_BYTES;
 use outrigger_wal::internals::format::EpochBegin;
 use outrigger_wal::{
-    Block, BlockBuilder, ClusterId, Epoch, InstanceId, LogId, Lsn, RecordFlag, Seal,
+    Block, BlockBuilder, ClusterId, Epoch, InstanceId, LogId, Lsn, RecordFlag, Seal, ShardId,
 };
 use parking_lot::Mutex;
 
@@ -48,19 +48,70 @@ impl Log {
 
 pub(super) struct Replica {
     sim: Arc<Scheduler>,
+    shard: ShardId,
     instance: InstanceId,
     log: Mutex<Log>,
-    store: MemoryStore,
+    pub(super) store: MemoryStore,
 }
 
 impl Replica {
-    fn new(sim: &Arc<Scheduler>, slot: usize) -> Arc<Self> {
+    fn new(sim: &Arc<Scheduler>, shard: ShardId, slot: usize) -> Arc<Self> {
         Arc::new(Self {
             sim: Arc::clone(sim),
+            shard,
             instance: InstanceId(slot as u128 + 1),
             log: Mutex::default(),
             store: MemoryStore::default(),
         })
+    }
+
+    /// Returns the only replica of a shard, which has begun its epoch.
+    pub(super) fn lone_primary(sim: &Arc<Scheduler>, shard: ShardId) -> Arc<Self> {
+        let replica = Self::new(sim, shard, 0);
+        *replica.log.lock() = Log { is_primary: true, is_preferred: true, ..Log::default() };
+        replica.commit_alone(Op::Settle);
+        replica
+    }
+
+    /// Commits a record on a [`Self::lone_primary`].
+    pub(super) fn commit_alone(&self, op: Op) -> Position {
+        self.commit(Epoch { number: 1, nonce: 1 }, || op)
+    }
+
+    /// Commits a record, or instead the first block of an epoch.
+    fn commit(&self, epoch: Epoch, op: impl FnOnce() -> Op) -> Position {
+        let last = self
+            .log
+            .lock()
+            .blocks
+            .last()
+            .map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
+
+        let (previous, lsn, hash_before) = last.unwrap_or_default();
+        let seal = Seal {
+            log: LOG,
+            lsn,
+            epoch: epoch.number,
+            hash_before,
+            durable: lsn,
+            commit: lsn,
+            sealed_micros: self.sim.now().0,
+        };
+
+        let block = if previous == epoch {
+            let mut builder = BlockBuilder::new();
+            builder.push(&Write::unnamed(op()).encode().unwrap_or_default(), RecordFlag::Record);
+            builder.seal(&seal)
+        } else {
+            Block::epoch_begin(
+                &EpochBegin { epoch, instance: self.instance, from: lsn, previous },
+                &seal,
+            )
+        };
+
+        let position = Position::new(epoch, block.end());
+        self.push(epoch, block);
+        position
     }
 
     fn push(&self, epoch: Epoch, block: Block) {
@@ -93,7 +144,8 @@ impl Replica {
 
 impl Source for Replica {
     fn identity(&self) -> Identity {
-        Identity { cluster: CLUSTER, instance: self.instance, log: LOG, ..Identity::default() }
+        let Self { shard, instance, .. } = *self;
+        Identity { cluster: CLUSTER, shard, instance, log: LOG, ..Identity::default() }
     }
 
     fn now(&self) -> Time {
@@ -161,7 +213,7 @@ pub(super) struct Shard {
 
 impl Shard {
     pub(super) fn new(sim: &Arc<Scheduler>) -> Self {
-        let replicas = std::array::from_fn(|slot| Replica::new(sim, slot));
+        let replicas = std::array::from_fn(|slot| Replica::new(sim, ShardId(0), slot));
         let mut shard = Self {
             replicas,
             primary: 0,
@@ -190,7 +242,7 @@ impl Shard {
         match self.deposed {
             Some(_) if is_calm || sim.chance_per_mille(60) => {
                 if std::mem::take(&mut self.is_forked) {
-                    self.replicas[other] = Replica::new(sim, other);
+                    self.replicas[other] = Replica::new(sim, ShardId(0), other);
                 }
                 self.replicas[other].catch_up(&self.primary());
                 self.deposed = None;
@@ -243,39 +295,10 @@ impl Shard {
     fn commit(&mut self, sim: &Scheduler, slot: usize, epoch: Epoch) {
         let replica = &self.replicas[slot];
         let now = sim.now();
-        let last = replica
-            .log
-            .lock()
-            .blocks
-            .last()
-            .map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
-
-        let (previous, lsn, hash_before) = last.unwrap_or_default();
-        let seal = Seal {
-            log: LOG,
-            lsn,
-            epoch: epoch.number,
-            hash_before,
-            durable: lsn,
-            commit: lsn,
-            sealed_micros: now.0,
-        };
-
-        let block = if previous == epoch {
-            let op =
-                Op::Put { key: sim.below(40).to_string().into(), value: now.0.to_string().into() };
-            let mut builder = BlockBuilder::new();
-            builder.push(&Write::unnamed(op).encode().unwrap_or_default(), RecordFlag::Record);
-            builder.seal(&seal)
-        } else {
-            Block::epoch_begin(
-                &EpochBegin { epoch, instance: replica.instance, from: lsn, previous },
-                &seal,
-            )
-        };
-
-        let position = Position::new(epoch, block.end());
-        replica.push(epoch, block);
+        let position = replica.commit(epoch, || Op::Put {
+            key: sim.below(40).to_string().into(),
+            value: now.0.to_string().into(),
+        });
         self.history.insert(position, (now, fingerprint(&replica.store)));
     }
 }

@@ -100,6 +100,9 @@ impl EventLoop {
                 reply.send(&Answer::Done { text: String::new() });
             }
             (Request::Activate, _) if is_standby_client => self.activate(administrator, reply),
+            (Request::Archive(ArchiveRequest::CountUnfollowed), _) => {
+                return self.count_unfollowed(reply);
+            }
             (Request::Archive(request), _) => {
                 return self.relay_to_archive(&request, &administrator, reply);
             }
@@ -168,6 +171,13 @@ impl EventLoop {
     fn read_source(&self, location: Location, reply: Reply<Request>) -> Handling {
         let Some(read) = self.archive.read_source(location) else { return Handling::Forward };
         tokio::spawn(async move { answer_with(reply, read.await.map(Answer::Source)) });
+        Handling::Done
+    }
+
+    fn count_unfollowed(&self, reply: Reply<Request>) -> Handling {
+        let Some(count) = self.archive.count_unfollowed() else { return Handling::Forward };
+        let encode = |commits: u64| Answer::Archive(commits.to_le_bytes().to_vec().into());
+        tokio::spawn(async move { answer_with(reply, count.await.map(encode)) });
         Handling::Done
     }
 

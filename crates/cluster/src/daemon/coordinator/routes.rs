@@ -38,6 +38,7 @@ pub(super) fn from_catalog(
             recheck_epochs: recheck_epochs(state),
             has_inherited_expansion: state.has_inherited_expansion,
             is_layout_complete: is_layout_complete && archive.permits_new_map(state),
+            archived_version: archive.archived_version(state),
             is_cancelled: state.is_undoing_expansion(),
             max_rate_bytes: settings::of::<settings::ClusterSettings>(state).expand_rate_bytes,
         }),

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use outrigger_net::Tls;
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_net::internals::{ExpectedPeers, TransportConfig};
@@ -72,6 +73,7 @@ struct OpenReplica {
     routes: RoutingTablePublisher,
     client_routes: RoutesPublisher,
     expected_peers: ExpectedPeers,
+    is_client_write: fn(&Bytes) -> bool,
 }
 
 impl Startup<'_> {
@@ -119,7 +121,7 @@ impl Startup<'_> {
             client_routes: open.client_routes,
             published: CatalogView::EMPTY,
             map_requests: MapRequests::default(),
-            archive: cluster_archive(self.client, events.clone()),
+            archive: cluster_archive(self.client, events.clone(), open.is_client_write),
             events,
         };
         Ok((event_loop, queue))
@@ -143,7 +145,7 @@ impl Startup<'_> {
         let routes = RoutingTablePublisher::new(RoutingTable::not_serving(cluster, instance));
         let map_writer = partition_map_writer(events.clone());
         let listing_task = shard_list::keep_complete(routes.subscribe(), map_writer.clone());
-        let ClientRouter { requests, task: router_task } =
+        let ClientRouter { requests, task: router_task, is_client_write } =
             (self.start_router)(routes.subscribe(), map_writer, self.tls.cloned());
         let port = ClientPort::new(routes.subscribe(), requests, Some(Arc::new(events.clone())));
 
@@ -175,6 +177,7 @@ impl Startup<'_> {
             routes,
             client_routes,
             expected_peers,
+            is_client_write,
         })
     }
 
@@ -289,10 +292,15 @@ fn partition_map_writer(events: EventSender) -> PartitionMapWriter {
     PartitionMapWriter::new(move |request| events.send(LoopEvent::PartitionMap(request)))
 }
 
-fn cluster_archive(client: RpcClient, events: EventSender) -> ClusterArchive {
+fn cluster_archive(
+    client: RpcClient,
+    events: EventSender,
+    is_client_write: fn(&Bytes) -> bool,
+) -> ClusterArchive {
     ClusterArchive::new(
         client,
         Arc::new(move |change| events.send_input(Input::Submit(Box::new(change)))),
+        is_client_write,
     )
 }
 

@@ -9,7 +9,8 @@ mod world;
 use std::time::Duration;
 
 use self::world::{Fault, World};
-use super::MigrationAction;
+use super::{MigrationAction, MigrationRequest};
+use crate::store::OwnershipChange;
 
 /// More steps than any migration takes.
 const STEPS: usize = 4_000;
@@ -136,6 +137,33 @@ fn a_migration_waits_until_its_target_is_in_sync() {
     world.ready = true;
     world.pass(Duration::from_secs(1));
     assert!(matches!(world.next_action(), Some(MigrationAction::Send(..))));
+}
+
+#[test]
+fn a_source_deletes_no_moved_row_before_the_archive_can_restore_the_target() {
+    let mut world = World::new(7, 40);
+    world.begin_moves(8);
+    world.archive_map();
+
+    for _ in 0..200 {
+        world.step_migration();
+        world.settle_shards();
+    }
+    world.pass(Duration::from_secs(1));
+    assert_eq!(world.next_action(), None);
+    assert!(!world.is_finished());
+    assert!(world.migration_deadline().is_some(), "it checks again by itself");
+
+    world.archive_map();
+    world.pass(Duration::from_secs(1));
+    let Some(MigrationAction::Send(_, request)) = world.next_action() else { panic!("it waits") };
+    assert!(
+        matches!(
+            request,
+            MigrationRequest::SetOwnership { change: OwnershipChange::Release { .. }, .. }
+        ),
+        "{request:?}"
+    );
 }
 
 #[test]

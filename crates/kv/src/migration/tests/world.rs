@@ -314,6 +314,11 @@ impl World {
         self.now = self.now.plus(span);
     }
 
+    /// Lets the archive restore the present map, and no later one.
+    pub(crate) const fn archive_map(&mut self) {
+        self.mover.archived_version = self.map.version();
+    }
+
     pub(crate) fn migration_deadline(&self) -> Option<Micros> {
         self.mover.deadline()
     }

@@ -9,7 +9,7 @@ use clap::Args;
 use outrigger_archive::Target;
 use outrigger_archive::internals::{Archive, Inventory, Plan, restore};
 use outrigger_cluster::internals::PartitionMap;
-use outrigger_kv::internals::{Buckets, LsmOptions, LsmStore, Rows, row_to_json};
+use outrigger_kv::internals::{Buckets, LsmOptions, LsmStore, Rows, reconcile, row_to_json};
 use outrigger_replica::StoreError;
 
 use super::Source;
@@ -45,11 +45,12 @@ impl PastState {
         if let Some(warning) = inventory.warning {
             print_error(format_args!("warning: {warning}"));
         }
-        if let Some(shard) = only_shard {
-            inventory.retain_shard(shard);
-        }
+        inventory.reconcile_with(reconcile);
 
-        let plan = inventory.plan(&self.to)?;
+        let plan = match only_shard {
+            Some(shard) => self.plan_one(inventory, shard)?,
+            None => inventory.plan(&self.to)?,
+        };
         self.warn_if_earlier(&plan);
 
         if !plan.layout.is_key_value {
@@ -58,6 +59,27 @@ impl PastState {
         let map = PartitionMap::of_layout(&plan.layout).ok_or_else(super::not_key_value)?;
         let buckets = Buckets::from_partition_map(&map).map_err(|_| super::not_key_value())?;
         Ok(Reader { archive, plan, buckets })
+    }
+
+    /// Plans the restore of one shard, whatever the archive lacks of the others.
+    fn plan_one(&self, mut inventory: Inventory, shard: i32) -> Result<Plan, Error> {
+        if self.to == Target::Latest && inventory.is_expanding() {
+            // Only all logs together show which shard has the last version of a moving row.
+            if !self.nearest
+                && let Ok(plan) = inventory.plan(&self.to)
+                && plan.layout.shards.contains(&shard)
+            {
+                return Ok(plan);
+            }
+
+            print_error(format_args!(
+                "warning: content {shard} is read by itself during an expansion, so rows that \
+                 were moving may be missing or outdated"
+            ));
+        }
+
+        inventory.retain_shard(shard);
+        Ok(inventory.plan(&self.to)?)
     }
 
     /// Says which state is read, if it need not be the one that was asked for.

@@ -4,7 +4,8 @@
 //! A promotion makes the site independent:
 //!
 //! 1. The command checks that the source has stopped. The two clusters share only the archive, so
-//!    it watches whether the source still writes there. `--force` skips this check.
+//!    it watches whether the source still writes there. It also checks that the site can follow
+//!    every archived commit. `--force` skips these checks.
 //! 2. It shows what may be lost, and asks.
 //! 3. It records the promotion, and waits until every shard has applied the rest of the archive.
 //! 4. It checks the source once more, and removes the source from the settings.
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 use clap::Args;
 use outrigger_archive::internals::{FollowMode, SourceActivity};
 use outrigger_archive::{Location, Time};
-use outrigger_cluster::internals::admin::{Answer, Request};
+use outrigger_cluster::internals::admin::{Answer, ArchiveRequest, Request};
 use outrigger_cluster::internals::{ArchiveReport, ArchiveSettings, FollowSettings};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -75,6 +76,8 @@ struct Promotion<'a> {
     skips_rest: bool,
     /// Why this site can follow only a part of the archive, if that is so.
     obstacle: Option<String>,
+    /// The archived commits that this site cannot follow, as far as they could be counted.
+    unfollowed: u64,
     /// The source's last signs of life, which must not change any more; `None` with `--force`.
     last_activity: Option<SourceActivity>,
 }
@@ -118,19 +121,40 @@ impl Promote {
             // If an earlier command has begun the promotion, reading the rest has not succeeded.
             let has_begun = follow.mode != FollowMode::Follow;
             let skips_rest = failure.is_some() || has_begun || activity.is_err();
-            return Ok(Promotion { location, skips_rest, obstacle, last_activity: None });
+            let unfollowed = count_unfollowed(&self.client).await.unwrap_or_default();
+            return Ok(Promotion {
+                location,
+                skips_rest,
+                obstacle,
+                unfollowed,
+                last_activity: None,
+            });
         }
 
-        if let Some(failure) = failure {
-            return Err(needs_force(&failure.cause));
-        }
-        if let Some(obstacle) = obstacle {
-            return Err(needs_force(obstacle));
+        if let Some(cause) = failure.map(|failure| failure.cause.clone()).or(obstacle) {
+            return Err(match count_unfollowed(&self.client).await {
+                Ok(commits @ 1..) => needs_force(format!("{cause}. {}", left_out(commits))),
+                _ => needs_force(cause),
+            });
         }
 
         let activity = activity.map_err(needs_force)?;
         watch_source(&self.client, location, &activity).await.map_err(needs_force)?;
-        Ok(Promotion { location, skips_rest: false, obstacle: None, last_activity: Some(activity) })
+
+        // ORDER: the source is silent, so the count stays valid.
+        let unfollowed = count_unfollowed(&self.client).await.map_err(needs_force)?;
+        if unfollowed > 0 {
+            let cause = "the source was lost during an expansion, which this site cannot follow";
+            return Err(needs_force(format!("{cause}. {}", left_out(unfollowed))));
+        }
+
+        Ok(Promotion {
+            location,
+            skips_rest: false,
+            obstacle: None,
+            unfollowed,
+            last_activity: Some(activity),
+        })
     }
 }
 
@@ -152,6 +176,10 @@ impl Promotion<'_> {
             ));
         } else if let Some(obstacle) = &self.obstacle {
             plan.line(format!("the archive is read only in part: {obstacle}"));
+        }
+
+        if self.unfollowed > 0 {
+            plan.line(left_out(self.unfollowed));
         }
 
         match self.source_stopped_at() {
@@ -273,6 +301,26 @@ async fn change(
 
 fn needs_force(cause: impl std::fmt::Display) -> Error {
     Error::refused(format!("{cause}. --force promotes this site anyway, and may lose commits"))
+}
+
+fn left_out(commits: u64) -> String {
+    let noun = if commits == 1 { "commit" } else { "commits" };
+    format!(
+        "A promotion leaves out {commits} archived {noun}, which `outrigger backup restore` and \
+         `outrigger backup export` can read"
+    )
+}
+
+/// Returns how many archived commits of the source a promotion leaves out.
+async fn count_unfollowed(client: &AdminClient) -> Result<u64, Error> {
+    let cause = match client.ask(&Request::Archive(ArchiveRequest::CountUnfollowed)).await {
+        Ok(Answer::Archive(bytes)) if let Ok(commits) = bytes[..].try_into() => {
+            return Ok(u64::from_le_bytes(commits));
+        }
+        Ok(answer) => answer_error(answer),
+        Err(error) => error,
+    };
+    Err(Error::refused(format!("the commits that this site lacks cannot be counted: {cause}")))
 }
 
 /// Returns the source's signs of life, or why the coordinator cannot read them.

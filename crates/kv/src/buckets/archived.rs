@@ -1,0 +1,175 @@
+//! The bucket map for a restore that goes on after the last cut of an expansion.
+//!
+//! The shards' archived logs end at different steps of a move, so their records decide who owns a
+//! bucket. A target acquires a bucket only after all its rows, so the latest acquisition wins. If
+//! there is none, the bucket stays with its source, which must then be restored to a position
+//! before it deletes the rows.
+//!
+//! The restored cluster's [migration](crate::migration) brings the logs in line with the new map,
+//! and finishes the moves.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use outrigger_archive::ArchiveError;
+use outrigger_archive::internals::{Layout, Reconciled, RowMap, Tail};
+use outrigger_cluster::internals::PartitionMap;
+use outrigger_wal::{Lsn, ShardId};
+
+use super::{Bucket, BucketMove, Buckets, MapVersion, MoveState};
+use crate::store::{Op, OwnershipChange, Write};
+
+/// A step of a move that the map does not know of.
+struct Step {
+    shard: i32,
+    /// The start of the block that has it.
+    block: Lsn,
+    bucket: Bucket,
+    /// The version of the map under which the shard has acquired or released the bucket.
+    version: MapVersion,
+    kind: StepKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StepKind {
+    Acquire,
+    Release,
+    /// The first deletion of a row after a release.
+    Delete,
+}
+
+/// Returns the map that results from the map of `layout` and the tails after it.
+///
+/// # Errors
+/// The archive cannot be read, or is not that of a key-value store.
+pub fn reconcile(layout: &Layout, tails: &[Tail<'_>]) -> Result<Reconciled, ArchiveError> {
+    let archived = PartitionMap::of_layout(layout).ok_or_else(|| unreadable("there is no map"))?;
+    let mut map = Buckets::from_partition_map(&archived).map_err(unreadable)?;
+
+    let mut steps = Vec::new();
+    for tail in tails {
+        read_steps(tail, &map, &mut steps)?;
+    }
+
+    // A shard that stops early may in turn lack the acquisition of another shard's rows.
+    let mut stops = BTreeMap::new();
+    while let Some(step) = steps.iter().find(loses_rows(&map, &steps)) {
+        let Step { shard, block, .. } = *step;
+        stops.insert(shard, block);
+        steps.retain(|step| step.shard != shard || step.block < block);
+    }
+
+    let mut result = archived;
+    if !steps.is_empty() {
+        map.take_logged_steps(&steps)?;
+        let moves = u32::try_from(map.moves().count()).unwrap_or(u32::MAX);
+        let planned = result.moves.map_or(moves, |progress| progress.planned.max(moves));
+        result = map.to_partition_map(planned);
+    }
+
+    let PartitionMap { version, shards, moves, value } = result;
+    Ok(Reconciled {
+        map: RowMap { version, moves, value: value.to_vec() },
+        shards: shards.iter().map(|shard| shard.0).collect(),
+        stops,
+    })
+}
+
+/// Returns whether a record may be the write of a client. All others only move or mark rows.
+#[must_use]
+pub fn is_client_write(body: &Bytes) -> bool {
+    !matches!(
+        Write::decode(body).map(|write| write.op),
+        Ok(Op::Settle | Op::ChangeOwnership { .. } | Op::MoveRow { .. })
+    )
+}
+
+fn read_steps(tail: &Tail<'_>, map: &Buckets, steps: &mut Vec<Step>) -> Result<(), ArchiveError> {
+    let shard = tail.shard;
+    let mut released = BTreeMap::new();
+
+    tail.read(|block, record| {
+        let (number, map_version, kind) = match Write::decode(&record.body).map_err(unreadable)?.op
+        {
+            Op::ChangeOwnership { bucket, change: OwnershipChange::Acquire { map_version } } => {
+                (bucket, map_version, StepKind::Acquire)
+            }
+            Op::ChangeOwnership {
+                bucket,
+                change: OwnershipChange::Release { map_version, .. },
+            } => {
+                let latest = released.entry(bucket).or_default();
+                *latest = map_version.max(*latest);
+                (bucket, map_version, StepKind::Release)
+            }
+            Op::MoveRow { key, value: None, .. } => {
+                let bucket = map.count().bucket_of(&key).number();
+                let Some(map_version) = released.remove(&bucket) else { return Ok(()) };
+                (bucket, map_version, StepKind::Delete)
+            }
+            _ => return Ok(()),
+        };
+
+        let bucket = Bucket::new(number).filter(|bucket| bucket.count() == map.count());
+        let bucket = bucket.ok_or_else(|| unreadable("a record names an unknown bucket"))?;
+        let version = MapVersion(map_version);
+        if version > map.assignment(bucket).since {
+            steps.push(Step { shard, block, bucket, version, kind });
+        }
+        Ok(())
+    })
+}
+
+/// Returns the latest acquisition of each bucket that has one.
+fn acquisitions(steps: &[Step]) -> BTreeMap<Bucket, (MapVersion, i32)> {
+    let mut latest = BTreeMap::new();
+    for step in steps.iter().filter(|step| step.kind == StepKind::Acquire) {
+        let found = latest.entry(step.bucket).or_insert((step.version, step.shard));
+        *found = (step.version, step.shard).max(*found);
+    }
+    latest
+}
+
+/// Returns a test for the steps in which the last owner of a bucket deletes its rows.
+fn loses_rows<'a>(map: &'a Buckets, steps: &[Step]) -> impl Fn(&&Step) -> bool + use<'a> {
+    let acquired = acquisitions(steps);
+    move |step| {
+        let assignment = map.assignment(step.bucket);
+        let (since, owner) =
+            acquired.get(&step.bucket).copied().unwrap_or((assignment.since, assignment.owner.0));
+        step.kind == StepKind::Delete && step.shard == owner && step.version > since
+    }
+}
+
+impl Buckets {
+    /// Gives each bucket to its last owner, under a version that overrides all these steps.
+    fn take_logged_steps(&mut self, steps: &[Step]) -> Result<(), ArchiveError> {
+        let newest = steps.iter().map(|step| step.version).max().unwrap_or_default();
+        self.raise_version(newest.next());
+
+        let mut adopted = Vec::new();
+        for (bucket, (_, shard)) in acquisitions(steps) {
+            let from = self.assignment(bucket).owner;
+            if from.0 != shard {
+                adopted.push(BucketMove { bucket, from, to: ShardId(shard) });
+            }
+        }
+        self.adopt(&adopted).map_err(unreadable)?;
+
+        // An owner that has released a bucket acquires it again under this version. A recorded
+        // handoff needs no such step, because the migration resumes it.
+        self.version = self.version.next();
+        for Step { shard, bucket, .. } in steps {
+            let Some(assignment) = self.assignments.get_mut(bucket.index()) else { continue };
+            let state = assignment.moving.map(|moving| moving.state);
+            if assignment.owner.0 == *shard && state != Some(MoveState::Handoff) {
+                assignment.since = self.version;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn unreadable(cause: impl std::fmt::Display) -> ArchiveError {
+    ArchiveError::NotRestorable(format!("the moves of rows in the archive cannot be read: {cause}"))
+}
