@@ -353,7 +353,12 @@ impl Shared {
             let has_log = commit > Lsn::ZERO;
             let has_whole_object = due_lsn.is_some_and(|due_lsn| commit >= due_lsn);
             if has_log && (request.is_urgent || began >= due_at || has_whole_object) {
-                let result = self.upload_round(&mut uploader, &mut must_claim, &request);
+                let result = match self.upload_round(&mut uploader, &mut must_claim, &request) {
+                    Err(ArchiveError::NoArchive) if uploader.manifest.is_some() => {
+                        Err(ArchiveError::Vanished)
+                    }
+                    result => result,
+                };
                 self.publish(&uploader, result.as_ref().err());
 
                 due_at = began + self.pause_after(&uploader, &result, started);

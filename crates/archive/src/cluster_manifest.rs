@@ -337,21 +337,31 @@ impl Archive {
         check_writer(self.cluster_manifest()?.cluster, cluster)
     }
 
-    /// Changes the manifest of this cluster, and claims an empty archive for it.
+    /// Creates an archive for this cluster, unless it has one here. Nothing else creates an archive,
+    /// because a missing one may only be unmounted.
+    ///
+    /// # Errors
+    /// [`ArchiveError::Foreign`], [`ArchiveError::Superseded`], or the manifest cannot be written.
+    pub fn begin(&self, cluster: ClusterId) -> Result<()> {
+        self.update(NAME, |found: Option<ClusterManifest>| {
+            let Some(manifest) = found else {
+                self.check_conditions(&format!("probe-{cluster}-{}", Time::now().0))?;
+                return Ok(ClusterManifest { cluster, ..ClusterManifest::default() });
+            };
+            check_writer(manifest.cluster, cluster)?;
+            Ok(manifest)
+        })?;
+        Ok(())
+    }
+
+    /// Changes the manifest of this cluster.
     pub(crate) fn change_cluster(
         &self,
         cluster: ClusterId,
         mut change: impl FnMut(&mut ClusterManifest) -> Result<()>,
     ) -> Result<ClusterManifest> {
         let claim_and_change = |found: Option<ClusterManifest>| {
-            let mut manifest = match found {
-                Some(manifest) => manifest,
-                None => {
-                    self.check_conditions(&format!("probe-{cluster}-{}", Time::now().0))?;
-                    ClusterManifest { cluster, ..ClusterManifest::default() }
-                }
-            };
-
+            let mut manifest = found.ok_or(ArchiveError::NoArchive)?;
             check_writer(manifest.cluster, cluster)?;
             if manifest.cluster != cluster {
                 // The epochs of two generations cannot be compared.
@@ -365,11 +375,17 @@ impl Archive {
         self.update(NAME, claim_and_change)
     }
 
-    /// Claims the archive for a shard without a coordinator. Its rows never move.
+    /// Claims the archive for a shard without a coordinator, and creates it if it is missing.
     ///
     /// # Errors
-    /// [`ArchiveError::Foreign`], [`ArchiveError::Superseded`], or the manifest cannot be replaced.
+    /// As [`Self::begin`].
     pub fn claim(&self, cluster: ClusterId, shard: i32) -> Result<()> {
+        self.begin(cluster)?;
+        self.claim_existing(cluster, shard)
+    }
+
+    /// Lists a shard without a coordinator in the archive. Its rows never move.
+    pub(crate) fn claim_existing(&self, cluster: ClusterId, shard: i32) -> Result<()> {
         self.change_cluster(cluster, |manifest| {
             let mut period = manifest.periods.pop().unwrap_or_default();
             period.layout.shards.insert(shard);
@@ -385,7 +401,7 @@ impl Archive {
     /// With `is_open`, no rows may move until a later call without it has succeeded.
     ///
     /// # Errors
-    /// [`ArchiveError::Foreign`], [`ArchiveError::Superseded`], or the manifest cannot be replaced.
+    /// As [`Self::check_owner`], or the manifest cannot be replaced.
     pub fn record_layout(
         &self,
         cluster: ClusterId,

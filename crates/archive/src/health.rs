@@ -89,6 +89,9 @@ impl Archive {
     /// # Errors
     /// The archive cannot be read.
     pub fn check_health(&self) -> Result<Health> {
+        // Nothing is written where the archive is missing.
+        self.cluster_manifest()?;
+
         let before = self.mark_home()?;
         let depth = Depth::Existence { suspects: &before.lost };
         let mut found = check(self, depth, &mut BTreeSet::new(), &mut |_| {})?;

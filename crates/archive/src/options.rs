@@ -42,6 +42,13 @@ impl Location {
         self.check_key_file()
     }
 
+    /// Returns a hash of the URL, which is never 0. Catalogs store it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn url_hash(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(self.url.as_bytes()) | 1
+    }
+
     fn check_key_file(&self) -> Result<()> {
         let Some(path) = &self.key_file else { return Ok(()) };
         let invalid =

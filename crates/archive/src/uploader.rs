@@ -130,6 +130,8 @@ pub struct Uploader {
     options: ArchiveOptions,
     /// The manifest at the end of the last round.
     pub(crate) manifest: Option<Manifest>,
+    /// Whether the health record is known to list the shard.
+    is_listed: bool,
     stalled: Option<Stall>,
     gap: Option<GapWait>,
     /// From the last round, if this replica was the primary then.
@@ -168,7 +170,15 @@ impl Uploader {
     /// Creates an uploader for an archive that its cluster has claimed.
     #[must_use]
     pub const fn new(archive: Archive, options: ArchiveOptions) -> Self {
-        Self { archive, options, manifest: None, stalled: None, gap: None, confirmed: None }
+        Self {
+            archive,
+            options,
+            manifest: None,
+            is_listed: false,
+            stalled: None,
+            gap: None,
+            confirmed: None,
+        }
     }
 
     /// Returns the newest restorable moment of the shard, as of the last round.
@@ -213,6 +223,14 @@ impl Uploader {
             return self.take_over(source, confirmed.position);
         }
         self.keep(source, seen.clone());
+
+        // No upload depends on this record, so the next round tries again after an error.
+        if is_primary && !self.is_listed {
+            let listed = self.archive.change_health(|health| {
+                health.shards.insert(seen.shard);
+            });
+            self.is_listed = listed.is_ok();
+        }
 
         let rounds = match stalled {
             Some(stall) if stall.end == end => stall.rounds.saturating_add(1),
@@ -302,10 +320,11 @@ impl Uploader {
     /// Creates the first manifest of the shard, if this replica is the primary.
     fn begin_archive(&mut self, source: &dyn Source) -> Result<bool> {
         let identity = source.identity();
-        if self.manifest.is_some() || self.archive.health()?.shards.contains(&identity.shard.0) {
+        self.archive.check_owner(identity.cluster)?;
+        if self.archive.health()?.shards.contains(&identity.shard.0) {
             return Err(ArchiveError::Vanished);
         }
-        self.archive.check_owner(identity.cluster)?;
+        self.is_listed = false;
 
         match self.confirmed {
             Some(confirmed) => self.begin_timeline(source, None, confirmed.position),

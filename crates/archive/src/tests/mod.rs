@@ -207,6 +207,32 @@ fn an_archive_that_has_vanished_is_not_started_again() {
 }
 
 #[test]
+fn nothing_is_written_where_an_archive_is_missing_until_one_is_begun() {
+    let mut site = Site::new();
+    let RestorePoint { layout, cut, .. } = site.point("");
+    site.bucket.objects.lock().clear();
+
+    let is_missing = |result| matches!(result, Err(ArchiveError::NoArchive));
+    assert!(is_missing(site.round(1010).map(drop)));
+    assert!(is_missing(site.archive.claim_existing(CLUSTER, 0)));
+    assert!(is_missing(site.archive.record_layout(CLUSTER, 1, &layout, OPEN, Some(&cut))));
+    assert!(is_missing(site.archive.check_health().map(drop)));
+    assert!(site.bucket.objects.lock().is_empty());
+
+    site.archive.claim(CLUSTER, 0).unwrap();
+    site.write([1015, 1020]);
+    assert_eq!(site.latest(), site.replica.end());
+}
+
+#[test]
+fn a_restarted_uploader_does_not_replace_the_lost_manifest_of_its_shard() {
+    let site = Site::new();
+    site.bucket.delete(site.bucket.names("shards")).unwrap();
+    let mut restarted = Uploader::new(site.archive.clone(), ArchiveOptions::default());
+    assert!(matches!(restarted.round(&site.replica, true), Err(ArchiveError::Vanished)));
+}
+
+#[test]
 fn the_copy_of_a_manifest_never_goes_back_and_is_not_taken_for_the_latest_state() {
     let mut site = Site::new();
     site.write([1010, 1020]);

@@ -46,6 +46,10 @@ const START_ROUNDS: u32 = 30;
 /// Time limit for the cut of a restore point, and again for its uploads.
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// The entry among the catalog's settings that identifies the URL at which the cluster has created
+/// its archive; 0 if it has none. The name and the hash are a format.
+const URL_IN_USE: &str = "archive_url_in_use";
+
 /// Submits a change to the catalog. It may be lost.
 type Submit = Arc<dyn Fn(Change) + Send + Sync>;
 
@@ -193,6 +197,12 @@ impl ClusterArchive {
             relay: RelayServer::default(),
             waiting_points: watch::Sender::default(),
         });
+
+        // A URL that is configured again after a pause counts as new.
+        if tasks.settings.location.is_none() {
+            tasks.record_url_in_use();
+        }
+
         let handle = tokio::spawn(Arc::clone(&tasks).run()).abort_handle();
         self.running = Some(Running { tasks, handle });
     }
@@ -347,6 +357,22 @@ impl ArchiveTasks {
     fn report(&self) -> ArchiveReport {
         let verification = self.verifier.report();
         ArchiveReport { now: Time::now(), verification, ..self.report.lock().clone() }
+    }
+
+    /// Returns whether the catalog records that the archive of these settings has been created.
+    pub(super) fn is_url_in_use(&self) -> bool {
+        self.catalog.read(|state| settings::mark(state, URL_IN_USE)) == self.url_hash()
+    }
+
+    /// Records that in the catalog, which outlasts the disks of all instances.
+    pub(super) fn record_url_in_use(&self) {
+        if !self.is_url_in_use() {
+            (self.submit)(Change::Set { key: URL_IN_USE.to_owned(), value: self.url_hash() });
+        }
+    }
+
+    fn url_hash(&self) -> u64 {
+        self.settings.location.as_ref().map_or(0, Location::url_hash)
     }
 
     /// Returns the handle for reads. The first call opens it, and may block.

@@ -9,13 +9,15 @@
 //! settled, its *period* stays open: as soon as the shards have uploaded its first cut, their
 //! further uploads alone extend it. The period must be closed before rows move again, so an
 //! expansion waits for the recorder.
+//!
+//! The recorder also creates the archive, but only at a URL that the cluster does not use yet.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outrigger_archive::internals::{Archive, Inventory, detached};
 use outrigger_archive::{ArchiveError, Failure, Location, Time};
-use outrigger_wal::{ClusterId, ShardId};
+use outrigger_wal::ShardId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -32,6 +34,8 @@ pub(super) struct LayoutRecorder<'a> {
     tasks: &'a ArchiveTasks,
     /// The handle of the last write, if that has succeeded.
     archive: Option<Archive>,
+    /// Whether the archive has been created, so that its absence is a fault.
+    is_begun: bool,
     open_period: Option<OpenPeriod>,
     /// The fingerprint of the settled layout, once the shards have uploaded its first cut.
     uploaded: Option<u64>,
@@ -47,7 +51,14 @@ struct OpenPeriod {
 
 impl<'a> LayoutRecorder<'a> {
     pub(super) const fn new(tasks: &'a ArchiveTasks) -> Self {
-        Self { tasks, archive: None, open_period: None, uploaded: None, admitted: BTreeSet::new() }
+        Self {
+            tasks,
+            archive: None,
+            is_begun: false,
+            open_period: None,
+            uploaded: None,
+            admitted: BTreeSet::new(),
+        }
     }
 
     pub(super) async fn run(mut self, mut surveys: watch::Receiver<Survey>) {
@@ -61,8 +72,13 @@ impl<'a> LayoutRecorder<'a> {
         let ready_shards = self.count_ready_shards(&survey);
         survey.admit_new_shards(ready_shards, &mut self.admitted);
 
-        // Until an instance answers, a new archive cannot be told from one that has vanished.
-        let Some(must_exist) = survey.has_archive else { return };
+        // Release 0.2 has not recorded its URL in the catalog. Until an instance answers, a new
+        // archive cannot be told from one that has vanished.
+        let Some(has_archive) = survey.has_archive else { return };
+        self.is_begun |= has_archive || self.tasks.is_url_in_use();
+        if self.is_begun {
+            self.tasks.record_url_in_use();
+        }
 
         let fingerprint = survey.layout.fingerprint();
         self.uploaded =
@@ -74,7 +90,7 @@ impl<'a> LayoutRecorder<'a> {
         let is_up_to_date = survey.is_settled && self.is_recently_recorded(fingerprint);
         if !is_up_to_date && let Some(location) = self.tasks.settings.location.clone() {
             // An error is in the report now, and the next survey brings another attempt.
-            if self.record(location, survey, must_exist).await.is_err() {
+            if self.record(location, survey).await.is_err() {
                 return;
             }
         }
@@ -114,24 +130,20 @@ impl<'a> LayoutRecorder<'a> {
 
     /// Writes the layout and the cut of a survey to the archive, and notes the result in the
     /// report.
-    async fn record(
-        &mut self,
-        location: Location,
-        survey: Survey,
-        must_exist: bool,
-    ) -> Result<(), ArchiveError> {
+    async fn record(&mut self, location: Location, survey: Survey) -> Result<(), ArchiveError> {
         let fingerprint = survey.layout.fingerprint();
         let shards = survey.layout.shards.iter().copied().map(ShardId).collect();
         let known_until = self.known_until(&survey);
         let opens_period = survey.is_settled && survey.cut.is_some();
 
-        let result = self.write(location, survey, must_exist).await;
+        let result = self.write(location, survey).await;
         let mut report = self.tasks.report.lock();
         Failure::record(&mut report.failure, TASK, result.as_ref().err());
         self.open_period = (result.is_ok() && opens_period)
             .then(|| OpenPeriod { fingerprint, recorded_at: Instant::now() });
 
         self.archive = Some(result?);
+        self.is_begun = true;
         if known_until.is_some() {
             report.layout_until = known_until;
             report.layout_shards = shards;
@@ -146,26 +158,25 @@ impl<'a> LayoutRecorder<'a> {
     }
 
     /// Returns the handle that has written, for the next write.
-    async fn write(
-        &mut self,
-        location: Location,
-        survey: Survey,
-        must_exist: bool,
-    ) -> Result<Archive, ArchiveError> {
+    async fn write(&mut self, location: Location, survey: Survey) -> Result<Archive, ArchiveError> {
         let ArchiveTasks { cluster, epoch, .. } = *self.tasks;
         let Survey { layout, cut, partial_cut, is_settled, .. } = survey;
         let handle = self.archive.take();
+        let is_begun = self.is_begun;
 
         detached(move || {
             let archive = match handle {
                 Some(archive) => archive,
                 None => Archive::open(&location)?,
             };
-            if must_exist {
-                check_still_owned(&archive, cluster)?;
+            if !is_begun {
+                archive.begin(cluster)?;
             }
 
-            archive.record_layout(cluster, epoch, &layout, is_settled, cut.as_ref())?;
+            match archive.record_layout(cluster, epoch, &layout, is_settled, cut.as_ref()) {
+                Err(ArchiveError::NoArchive) => return Err(ArchiveError::Vanished),
+                recorded => recorded?,
+            }
             if !is_settled && !partial_cut.is_empty() {
                 archive.record_positions(cluster, epoch, &layout, &partial_cut)?;
             }
@@ -198,12 +209,4 @@ fn may_receive_rows(report: &ShardReport, survey: &Survey) -> bool {
     let is_in_use = survey.layout.shards.contains(&shard);
     let is_in_cut = survey.cut.as_ref().is_some_and(|cut| cut.positions.contains_key(&shard));
     is_in_use || (is_in_cut && report.archive.restorable_until.is_some())
-}
-
-/// Checks that an archive which `cluster` has written to still exists and belongs to it.
-fn check_still_owned(archive: &Archive, cluster: ClusterId) -> Result<(), ArchiveError> {
-    match archive.check_owner(cluster) {
-        Err(ArchiveError::NoArchive) => Err(ArchiveError::Vanished),
-        checked => checked,
-    }
 }

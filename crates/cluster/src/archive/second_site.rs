@@ -173,6 +173,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let location = Location::new(format!("file://{}", dir.path().display()));
         let archive = Archive::open(&location).unwrap();
+        archive.begin(ClusterId(1)).unwrap();
         archive
             .record_layout(ClusterId(1), 1, &new, true, Some(&ConsistentCut::default()))
             .unwrap();

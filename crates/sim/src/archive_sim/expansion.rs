@@ -112,6 +112,8 @@ impl<'a> Expansion<'a> {
         let bucket = Arc::new(Mutex::new(Bucket::default()));
         let client = Client { sim: Arc::clone(sim), bucket, is_faulty: false };
         let archive = Archive::new(Arc::new(client), None);
+        archive.begin(CLUSTER)?;
+
         let shards = SHARDS.map(|shard| Shard {
             replica: Replica::lone_primary(sim, shard),
             uploader: Uploader::new(archive.clone(), ArchiveOptions::default()),
