@@ -27,6 +27,8 @@ pub type Reconcile = fn(&Layout, &[Tail<'_>]) -> Result<Reconciled>;
 pub struct Reconciled {
     /// A map under which exactly one shard serves each row.
     pub map: RowMap,
+    /// The newest epoch of a coordinator that has moved rows in the tails.
+    pub epoch: u64,
     /// The shards that the map names.
     pub shards: BTreeSet<i32>,
     /// The shards whose tails delete rows that no other tail has received, each with the start of
@@ -125,7 +127,7 @@ impl Inventory {
             }
         }
 
-        let Reconciled { map, shards, mut stops } = reconcile(&plan.layout, &tails)?;
+        let Reconciled { map, epoch, shards, mut stops } = reconcile(&plan.layout, &tails)?;
 
         // The reader of one shard asks for the end of its log, whatever the others lack.
         if self.only_shard.is_some() {
@@ -142,6 +144,7 @@ impl Inventory {
         }
         plan.shards.sort_by_key(|planned| planned.shard);
         plan.layout.map = Some(map);
+        plan.epoch = plan.epoch.max(epoch);
 
         Ok(LatestPlan { plan, cut_short: cut_short.or(stops.into_keys().next()) })
     }

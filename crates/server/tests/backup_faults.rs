@@ -246,6 +246,68 @@ fn a_state_between_two_moves_of_rows_is_restored_whole() {
     new.assert_all_rows();
 }
 
+/// One silent shard once stopped the cuts of an expansion. No later commit could be restored, and a
+/// second site was promoted without them.
+#[test]
+#[ignore = "slow"]
+fn commits_after_the_last_cut_of_an_expansion_are_restored_and_stop_a_promotion() {
+    let (shared, mut old) = source(4, ARCHIVED);
+    let second = site(&shared, 4, 2, "follow = 'file:///backups/prod'");
+    second.ask("init site2.toml -a").ok();
+    second.write_cluster_file("four.toml", 4, PATIENT);
+    second.ask("expand four.toml -a").ok();
+    second.ask("stop -a").ok();
+
+    old.ask("config --set expand_rate_bytes=1").ok();
+    old.write_cluster_file("four.toml", 4, PATIENT);
+    old.ask("expand four.toml -a --no-wait").ok();
+    eventually("the archive has a cut with moves", || {
+        let inventory = Inventory::read(&open(&shared.path().join("prod"))).unwrap();
+        inventory.plan_nearest(&Target::Latest).unwrap().layout.map.unwrap().moves.is_some()
+    });
+    old.shell("mkdir cuts && cp /backups/prod/cluster /backups/prod/cluster-copy cuts").ok();
+
+    old.ask("config --set expand_rate_bytes=0").ok();
+    old.ask("restart --cluster four.toml -a").ok();
+    wait_expanded(&old);
+    old.write(50);
+    old.ask("stop -a").ok();
+
+    // The archive now looks as if no later cut had been recorded.
+    old.shell("mv cuts/* /backups/prod").ok();
+    old.assert_rows_of("backup export --from file:///backups/prod");
+
+    second.ask("start --cluster four.toml").ok();
+    second.expect_refusal("backup promote -a", "leaves out 50 archived commits");
+    drop(second);
+
+    let mut new = site(&shared, 4, 4, "");
+    new.rows.clone_from(&old.rows);
+    new.ask(RESTORE).ok();
+    new.assert_all_rows();
+    new.write(50);
+    wait_expanded(&new);
+    new.assert_all_rows();
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_archive_that_has_vanished_is_not_begun_again_when_no_instance_remembers_it() {
+    let (shared, mut cluster) = source(2, ARCHIVED);
+    wait_archived(&cluster);
+    cluster.ask("stop -a").ok();
+    cluster.shell("rm -r /backups/prod && find /data -name archive-settings -delete").ok();
+
+    cluster.ask("start --cluster cluster.toml").ok();
+    cluster.write(20);
+    cluster.wait_for_state("-e", "the archive has vanished");
+    assert!(!shared.path().join("prod").exists());
+
+    cluster.ask("backup configure --archive file:///backups/new -a").ok();
+    wait_archived(&cluster);
+    cluster.assert_rows_of("backup export");
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_site_that_is_forced_without_the_new_contents_reads_all_before_the_expansion() {

@@ -47,8 +47,9 @@ pub fn reconcile(layout: &Layout, tails: &[Tail<'_>]) -> Result<Reconciled, Arch
     let mut map = Buckets::from_partition_map(&archived).map_err(unreadable)?;
 
     let mut steps = Vec::new();
+    let mut epoch = 0;
     for tail in tails {
-        read_steps(tail, &map, &mut steps)?;
+        epoch = epoch.max(read_steps(tail, &map, &mut steps)?);
     }
 
     // A shard that stops early may in turn lack the acquisition of another shard's rows.
@@ -70,6 +71,7 @@ pub fn reconcile(layout: &Layout, tails: &[Tail<'_>]) -> Result<Reconciled, Arch
     let PartitionMap { version, shards, moves, value } = result;
     Ok(Reconciled {
         map: RowMap { version, moves, value: value.to_vec() },
+        epoch,
         shards: shards.iter().map(|shard| shard.0).collect(),
         stops,
     })
@@ -84,9 +86,11 @@ pub fn is_client_write(body: &Bytes) -> bool {
     )
 }
 
-fn read_steps(tail: &Tail<'_>, map: &Buckets, steps: &mut Vec<Step>) -> Result<(), ArchiveError> {
+/// Adds the steps of a tail, and returns the newest epoch of its tokens.
+fn read_steps(tail: &Tail<'_>, map: &Buckets, steps: &mut Vec<Step>) -> Result<u64, ArchiveError> {
     let shard = tail.shard;
     let mut released = BTreeMap::new();
+    let mut epoch = 0;
 
     tail.read(|block, record| {
         let (number, map_version, kind) = match Write::decode(&record.body).map_err(unreadable)?.op
@@ -96,11 +100,16 @@ fn read_steps(tail: &Tail<'_>, map: &Buckets, steps: &mut Vec<Step>) -> Result<(
             }
             Op::ChangeOwnership {
                 bucket,
-                change: OwnershipChange::Release { map_version, .. },
+                change: OwnershipChange::Release { map_version, token },
             } => {
+                epoch = epoch.max(token.epoch);
                 let latest = released.entry(bucket).or_default();
                 *latest = map_version.max(*latest);
                 (bucket, map_version, StepKind::Release)
+            }
+            Op::ChangeOwnership { change: OwnershipChange::Receive { token }, .. } => {
+                epoch = epoch.max(token.epoch);
+                return Ok(());
             }
             Op::MoveRow { key, value: None, .. } => {
                 let bucket = map.count().bucket_of(&key).number();
@@ -117,7 +126,8 @@ fn read_steps(tail: &Tail<'_>, map: &Buckets, steps: &mut Vec<Step>) -> Result<(
             steps.push(Step { shard, block, bucket, version, kind });
         }
         Ok(())
-    })
+    })?;
+    Ok(epoch)
 }
 
 /// Returns the latest acquisition of each bucket that has one.

@@ -75,6 +75,7 @@ pub enum MoveState {
 /// Migration of a bucket from one shard to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct BucketMove {
+    /// The bucket that moves.
     pub bucket: Bucket,
     /// The old owner.
     pub from: ShardId,
