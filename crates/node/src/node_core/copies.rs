@@ -234,7 +234,13 @@ impl NodeCore {
 
     fn on_mirrors_described(&mut self, id: RequestId, stage: Stage, nodes: &Survey) {
         let Some(purpose) = self.copy_request(id).map(|request| request.purpose) else { return };
-        let mirrors = self.healthy_mirrors(nodes);
+        let mut mirrors = self.usable_mirrors(nodes);
+
+        // A mirror that hashes for long lags until it is done, and its hash counts all the same.
+        if !matches!(stage, Stage::Hashing { .. }) {
+            mirrors
+                .retain(|mirror| !mirror.is_troubled || mirror.activity == Some(Activity::Hashing));
+        }
         let confirmed = match purpose {
             CopyPurpose::Confirmation(mirror) => Some(mirror),
             _ => None,
@@ -424,18 +430,17 @@ impl NodeCore {
         }
     }
 
-    /// Returns the other members that can be trusted with a copy. Those of 0.2 report no activity,
-    /// and know none of the requests.
-    fn healthy_mirrors<'a>(&self, nodes: &'a Survey) -> Vec<&'a Description> {
+    /// Returns the other members whose states may be right. Those of 0.2 report no activity, and know
+    /// none of the requests.
+    fn usable_mirrors<'a>(&self, nodes: &'a Survey) -> Vec<&'a Description> {
         let mirrors = self.mirrors().into_iter().filter_map(|it| find_instance(nodes, it.instance));
-        let is_healthy = |mirror: &&Description| {
+        let is_usable = |mirror: &&Description| {
             mirror.group() == self.group()
                 && mirror.activity.is_some()
                 && mirror.is_intact
-                && !mirror.is_troubled
                 && !mirror.differs_from_primary
         };
-        mirrors.filter(is_healthy).collect()
+        mirrors.filter(is_usable).collect()
     }
 
     fn majority(&self) -> usize {

@@ -2,7 +2,7 @@
 //! snapshot verification never decodes a large map as a whole.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 
 use outrigger_replica::StateStore;
@@ -145,26 +145,27 @@ fn a_snapshot_of_a_large_map_is_read_back_with_two_entries_in_memory() {
     assert_eq!(PEAK[1].load(SeqCst), 1_002);
 }
 
-/// Its clones share the counter, and its `Serialize` does not show the lock.
+/// Its clones share the queue, and its `Serialize` does not show the lock. A command changes only
+/// the order.
 #[derive(Default, Deserialize)]
-#[serde(from = "u64")]
+#[serde(from = "Vec<u64>")]
 struct Shared {
-    count: Arc<AtomicU64>,
+    queue: Arc<Mutex<Vec<u64>>>,
     is_clone: bool,
 }
 
 /// Lets a test apply a command between a clone of [`Shared`] and the first look at that clone.
 static BEFORE_FIRST_LOOK: Mutex<Option<(mpsc::Sender<()>, mpsc::Receiver<()>)>> = Mutex::new(None);
 
-impl From<u64> for Shared {
-    fn from(count: u64) -> Self {
-        Self { count: Arc::new(count.into()), is_clone: false }
+impl From<Vec<u64>> for Shared {
+    fn from(queue: Vec<u64>) -> Self {
+        Self { queue: Arc::new(queue.into()), is_clone: false }
     }
 }
 
 impl Clone for Shared {
     fn clone(&self) -> Self {
-        Self { count: Arc::clone(&self.count), is_clone: true }
+        Self { queue: Arc::clone(&self.queue), is_clone: true }
     }
 }
 
@@ -176,7 +177,7 @@ impl Serialize for Shared {
             cloned.send(()).unwrap();
             applied.recv().unwrap();
         }
-        self.count.load(SeqCst).serialize(serializer)
+        self.queue.lock().serialize(serializer)
     }
 }
 
@@ -185,7 +186,11 @@ impl StateMachine for Shared {
     type Reply = ();
 
     fn apply(&mut self, (): ()) {
-        self.count.fetch_add(1, SeqCst);
+        let mut queue = self.queue.lock();
+        if queue.is_empty() {
+            queue.extend(0..5);
+        }
+        queue.rotate_left(1);
     }
 }
 
@@ -213,7 +218,7 @@ fn a_state_whose_clone_shares_its_contents_gets_right_snapshots_and_fingerprints
 
     let store = MachineStore::<Shared>::open(dir.path()).unwrap();
     assert_eq!(store.applied(), Lsn(20));
-    assert_eq!(store.read(|state| state.count.load(SeqCst)), Ok(2));
+    assert_eq!(store.read(|state| state.queue.lock().clone()), Ok(vec![2, 3, 4, 0, 1]));
     assert_eq!(fingerprint(&store), after_two_commands);
 }
 
@@ -222,6 +227,8 @@ struct Shelves {
     name: u64,
     #[serde(with = "super::large_map")]
     books: HashMap<u64, u64>,
+    #[serde(with = "super::large_map")]
+    lent: HashMap<u64, u64>,
 }
 
 impl StateMachine for Shelves {
@@ -247,4 +254,5 @@ fn a_fingerprint_covers_the_entries_of_a_large_map_and_the_rest_but_not_their_or
     assert_eq!(after(|_| {}), unchanged);
     assert_ne!(after(|state| state.name = 1), unchanged);
     assert_ne!(after(|state| state.books.extend([(7, 8)])), unchanged);
+    assert_ne!(after(|state| std::mem::swap(&mut state.books, &mut state.lent)), unchanged);
 }

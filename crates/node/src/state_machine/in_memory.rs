@@ -22,8 +22,9 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::clone_thread::CloneThread;
 use super::encoding::decode_stored_state;
-use super::fingerprint::{fingerprint, unordered_fingerprint};
+use super::fingerprint::fingerprint;
 use super::history::History;
+use super::large_map::StandIn;
 use super::layout::LayoutFile;
 use super::snapshot_file::{Checked, SnapshotFile};
 use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore, StickyError};
@@ -48,8 +49,9 @@ pub trait ClonedStore: Send + Sync {
 
 /// The mirrors, as a source of snapshots for their primary.
 pub trait MirrorSnapshots: Send + Sync {
-    /// Offers a snapshot with all commands up to `applied`; `None` if the store has to clone.
-    fn offer(&self, applied: Lsn) -> Option<FetchSnapshot<'_>>;
+    /// Offers a snapshot with all commands up to `applied`; `None` if the store has to clone. The
+    /// longest wait for it grows with `likely_bytes`.
+    fn offer(&self, applied: Lsn, likely_bytes: u64) -> Option<FetchSnapshot<'_>>;
 }
 
 /// Writes the file of a mirror's snapshot, and fails unless a majority has confirmed its state.
@@ -144,15 +146,18 @@ impl<S: StateMachine> ClonedStore for MachineStore<S> {
     }
 
     fn is_clone_slow(&self) -> bool {
-        while self.kind.slow_clones.load(Ordering::Relaxed) < SLOW_CLONES_IN_A_ROW {
+        let slow_clones = || self.kind.slow_clones.load(Ordering::Relaxed);
+        while slow_clones() < SLOW_CLONES_IN_A_ROW {
             let source = CloneSource::of(self);
-            let was_quick = self.kind.clones.run(move || {
-                drop(source.clone_state()?);
-                Ok(source.slow_clones.load(Ordering::Relaxed) == 0)
-            });
+            let Some(trial) = self.kind.clones.try_start(move || source.clone_state().map(drop))
+            else {
+                // The thread may be busy for long, but its job has begun with a clone.
+                std::thread::sleep(SLOW_CLONE * SLOW_CLONES_IN_A_ROW);
+                return slow_clones() > 0;
+            };
 
             // A state that cannot be saved is best left to the primary, which then reports that.
-            if was_quick.unwrap_or(true) {
+            if trial.wait().is_err() || slow_clones() == 0 {
                 return false;
             }
         }
@@ -187,15 +192,15 @@ impl<S: StateMachine> CloneSource<S> {
         let live = self.live.read();
         self.failure.check()?;
 
+        // It counts as slow until it is done, for whoever asks meanwhile.
+        self.slow_clones.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
         let original = live.value.machine.read();
         let outline = outline(&*original)?;
         let machine = original.clone();
         let Progress { history, applied } = live.progress.clone();
 
-        if began.elapsed() > SLOW_CLONE {
-            self.slow_clones.fetch_add(1, Ordering::Relaxed);
-        } else {
+        if began.elapsed() <= SLOW_CLONE {
             self.slow_clones.store(0, Ordering::Relaxed);
         }
         Ok(Cloned { state: State { machine, history }, applied, outline })
@@ -233,7 +238,7 @@ impl<S: Serialize> Serialize for LockedMachine<'_, S> {
 
 /// Hashes a state without the entries of its large maps, in a way that survives a snapshot.
 fn outline(machine: &impl Serialize) -> Result<u64, StoreError> {
-    let (hash, _) = large_map::without_entries(|| unordered_fingerprint(machine));
+    let (hash, _) = large_map::without_entries(StandIn::Nothing, || fingerprint(machine));
     hash.map_err(|error| StoreError::UnreadableSnapshot { reason: error.to_string() })
 }
 
@@ -253,10 +258,11 @@ const fn saved(Checked { at, bytes, .. }: Checked) -> Saved {
 impl<S: StateMachine> InMemory<S> {
     /// Returns `None` if the state has to be cloned.
     fn take_mirrors_snapshot(store: &MachineStore<S>) -> Result<Option<Checked>, StoreError> {
-        let mirrors = store.kind.mirrors.get();
-        let Some(fetch) = mirrors.and_then(|mirrors| mirrors.offer(store.applied())) else {
-            return Ok(None);
-        };
+        let Some(mirrors) = store.kind.mirrors.get() else { return Ok(None) };
+        let applied = store.applied();
+        let log_bytes = applied.since(store.checkpointed());
+        let likely_bytes = store.approximate_bytes().unwrap_or(0).saturating_add(log_bytes);
+        let Some(fetch) = mirrors.offer(applied, likely_bytes) else { return Ok(None) };
 
         // A restart would otherwise skip commands, or need log that has been recycled.
         let fits = |at| (store.checkpointed()..=store.applied()).contains(&at);
@@ -371,7 +377,7 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
 
         store.maintenance.run(|| {
             let (outline, has_large_maps) =
-                large_map::without_entries(|| fingerprint(&*machine.read()));
+                large_map::without_entries(StandIn::Length, || fingerprint(&*machine.read()));
             let outline = outline.map_err(StoreError::other)?;
             if has_large_maps {
                 Self::job_with_entries(store, machine, outline).map(Some)

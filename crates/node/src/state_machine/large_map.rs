@@ -29,11 +29,19 @@ thread_local! {
     static OMISSION: Cell<Option<Omission>> = const { Cell::new(None) };
 }
 
-/// What becomes of the entries while large maps are encoded as nothing.
+/// What becomes of the entries while large maps are encoded without them.
 #[derive(Clone, Copy)]
 enum Omission {
-    Skipped { has_met_map: bool },
+    Skipped { has_met_map: bool, stand_in: StandIn },
     Hashed { sum: u64 },
+}
+
+/// What is encoded in the place of a map whose entries are skipped.
+#[derive(Clone, Copy)]
+pub(super) enum StandIn {
+    Nothing,
+    /// This shows if entries are in the wrong map, but differs in an [`abridged`] copy.
+    Length,
 }
 
 /// Encodes the entries of a map.
@@ -48,17 +56,21 @@ where
     S: Serializer,
 {
     // It is taken, so that the maps inside these entries stay whole.
-    if let Some(mut omission) = OMISSION.take() {
-        match &mut omission {
-            Omission::Skipped { has_met_map } => *has_met_map = true,
-            Omission::Hashed { sum } => {
-                for entry in map {
-                    *sum = sum.wrapping_add(fingerprint(&entry).map_err(ser::Error::custom)?);
-                }
-            }
+    match OMISSION.take() {
+        Some(Omission::Skipped { stand_in, .. }) => {
+            OMISSION.set(Some(Omission::Skipped { has_met_map: true, stand_in }));
+            return match stand_in {
+                StandIn::Nothing => serializer.serialize_unit(),
+                StandIn::Length => map.into_iter().size_hint().serialize(serializer),
+            };
         }
-        OMISSION.set(Some(omission));
-        return serializer.serialize_unit();
+        Some(Omission::Hashed { sum }) => {
+            // Each map is hashed as a whole, so that it matters which entries share one.
+            let hash = fingerprint(&WholeMap(map, PhantomData)).map_err(ser::Error::custom)?;
+            OMISSION.set(Some(Omission::Hashed { sum: sum.wrapping_add(hash) }));
+            return serializer.serialize_unit();
+        }
+        None => {}
     }
 
     let Some(mut left_out) = LeftOut::take() else { return serializer.collect_map(map) };
@@ -83,6 +95,17 @@ where
         }
     }
     serializer.collect_map(first)
+}
+
+struct WholeMap<'a, M, K, V>(&'a M, PhantomData<(K, V)>);
+
+impl<'a, M, K: Serialize + 'a, V: Serialize + 'a> Serialize for WholeMap<'a, M, K, V>
+where
+    &'a M: IntoIterator<Item = (&'a K, &'a V)>,
+{
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0)
+    }
 }
 
 /// Decodes entries, and collects them into a map.
@@ -135,12 +158,12 @@ pub(super) fn abridged<T>(work: impl FnOnce() -> T) -> (T, u64) {
     (done, LEFT_OUT.get().unwrap_or_default())
 }
 
-/// Runs `work`, in which each large map is encoded as nothing. Also returns whether there was one.
-pub(super) fn without_entries<T>(work: impl FnOnce() -> T) -> (T, bool) {
+/// Runs `work`, in which large maps are encoded without entries. Also returns whether there was one.
+pub(super) fn without_entries<T>(stand_in: StandIn, work: impl FnOnce() -> T) -> (T, bool) {
     let _scope = Scope;
-    OMISSION.set(Some(Omission::Skipped { has_met_map: false }));
+    OMISSION.set(Some(Omission::Skipped { has_met_map: false, stand_in }));
     let done = work();
-    (done, matches!(OMISSION.get(), Some(Omission::Skipped { has_met_map: true })))
+    (done, matches!(OMISSION.get(), Some(Omission::Skipped { has_met_map: true, .. })))
 }
 
 /// As [`without_entries`], but also returns a fingerprint of the entries.

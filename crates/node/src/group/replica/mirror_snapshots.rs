@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Arc, Weak, mpsc};
+use std::time::Duration;
 
 use outrigger_net::internals::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcTarget};
 use outrigger_replica::internals::{ChunkRange, ListedFile, TransferRequest, TransferResponse};
@@ -19,6 +20,10 @@ use crate::state_machine::{FetchSnapshot, MirrorSnapshots, SNAPSHOT_FILE};
 /// How many chunks are requested ahead. The mirror disconnects a client that has twice as many
 /// unread.
 const CHUNKS_AHEAD: usize = 16;
+/// A mirror that takes longer for one step is considered hung. The primary then clones its state,
+/// because its log would otherwise grow for ever.
+const SHORTEST_LIMIT: Duration = Duration::from_secs(60);
+const SLOWEST_BYTES_PER_SECOND: u64 = 1 << 20;
 
 pub(crate) struct GroupMirrors {
     /// A reader may keep the store, and so this, after the node has closed.
@@ -27,10 +32,11 @@ pub(crate) struct GroupMirrors {
 }
 
 impl MirrorSnapshots for GroupMirrors {
-    fn offer(&self, applied: Lsn) -> Option<FetchSnapshot<'_>> {
-        match self.ask_core(CopyPurpose::Snapshot) {
+    fn offer(&self, applied: Lsn, likely_bytes: u64) -> Option<FetchSnapshot<'_>> {
+        let limit = SHORTEST_LIMIT + Duration::from_secs(likely_bytes / SLOWEST_BYTES_PER_SECOND);
+        match self.ask_core(CopyPurpose::Snapshot, limit) {
             Ok(Response::FetchFrom(mirror)) => {
-                Some(Box::new(move |file| self.fetch(mirror, applied, file)))
+                Some(Box::new(move |file| self.fetch(mirror, applied, limit, file)))
             }
             _ => None,
         }
@@ -38,9 +44,16 @@ impl MirrorSnapshots for GroupMirrors {
 }
 
 impl GroupMirrors {
-    fn fetch(&self, mirror: RpcTarget, applied: Lsn, to: &mut dyn Write) -> io::Result<()> {
+    fn fetch(
+        &self,
+        mirror: RpcTarget,
+        applied: Lsn,
+        limit: Duration,
+        to: &mut dyn Write,
+    ) -> io::Result<()> {
         let instance = mirror.instance;
-        let (connection, session, files) = self.wait(|local| open(local, mirror, applied))??;
+        let (connection, session, files) =
+            self.wait(limit, |local| open(local, mirror, applied))??;
         let (file, bytes) = match files.iter().position(|file| file.name == SNAPSHOT_FILE) {
             Some(file) => (file, files[file].bytes),
             None => {
@@ -57,32 +70,36 @@ impl GroupMirrors {
             }
 
             let Some(pending) = requested.pop_front() else { break };
-            match self.wait(|_| receive(pending))?? {
+            match self.wait(limit, |_| receive(pending))?? {
                 TransferResponse::Chunk { bytes, .. } => to.write_all(&bytes)?,
                 other => return Err(refusal(other)),
             }
         }
 
-        if self.ask_core(CopyPurpose::Confirmation(instance))? != Response::Done {
+        if self.ask_core(CopyPurpose::Confirmation(instance), limit)? != Response::Done {
             return Err(io::Error::other("no majority has confirmed the mirror's state"));
         }
 
         // ORDER: the session ends only now. A mirror that was rebuilt meanwhile does not know it, and
         // the state that was confirmed would then not be the one in the snapshot.
         let pending = send(&connection, &TransferRequest::ReleaseSnapshot { session })?;
-        match self.wait(|_| receive(pending))?? {
+        match self.wait(limit, |_| receive(pending))?? {
             TransferResponse::Done => Ok(()),
             other => Err(refusal(other)),
         }
     }
 
-    fn ask_core(&self, purpose: CopyPurpose) -> io::Result<Response> {
-        self.wait(|local| async move { local.inbox.request(Request::Copy(purpose)).await })
+    fn ask_core(&self, purpose: CopyPurpose, limit: Duration) -> io::Result<Response> {
+        self.wait(limit, |local| async move { local.inbox.request(Request::Copy(purpose)).await })
     }
 
     /// Runs a step on the node's tasks, for as long as the node is the primary. A mirror clones its
     /// own state, and a replica that closes waits for this thread.
-    fn wait<F>(&self, step: impl FnOnce(Arc<LocalNode>) -> F) -> io::Result<F::Output>
+    fn wait<F>(
+        &self,
+        limit: Duration,
+        step: impl FnOnce(Arc<LocalNode>) -> F,
+    ) -> io::Result<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
@@ -95,11 +112,12 @@ impl GroupMirrors {
         let (done, outcome) = mpsc::sync_channel(1);
         self.tasks.spawn(async move {
             tokio::select! {
-                output = step => drop(done.send(output)),
+                output = tokio::time::timeout(limit, step) => drop(done.send(output)),
                 _ = status.wait_for(|status| status.role != NodeRole::Primary) => {}
             }
         });
-        outcome.recv().map_err(|_| not_primary())
+        let output = outcome.recv().map_err(|_| not_primary())?;
+        output.map_err(|_| io::Error::other(format!("the mirrors have not answered in {limit:?}")))
     }
 }
 
