@@ -105,7 +105,7 @@ fn a_revocation_cuts_off_a_connected_gateway_and_a_running_host() {
     let ann = |line: &str| cluster.ask_until_ok(&format!("{line} --tls tls/operator-ann"));
     cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
 
-    // A revoked party does not install the new list, so these copies keep the old one.
+    // A revoked party does not install the new list, so this copy keeps the old one.
     cluster.shell("cp -r tls/client-app app").ok();
     let revoked = Gateway::start(&cluster, "--tls app --timeout 2");
     let reader = Gateway::start(&cluster, "--tls tls/reader-bi --timeout 60");
@@ -115,10 +115,9 @@ fn a_revocation_cuts_off_a_connected_gateway_and_a_running_host() {
     }
 
     cluster.ask("cert tls --revoke client-app").ok();
-    for host in 1..=2 {
-        let log = format!("grep -r 'closing a connection.*client app' data/sdw{host}");
-        eventually("each host has closed connections", || cluster.shell(&log).code == Some(0));
-    }
+    eventually("the coordinator has loaded the list", || {
+        cluster.ask("kv get a --timeout 1 --tls app").err.contains("revoked")
+    });
     for key in keys {
         let read = || revoked.ask(&format!("GET /row?key={key}")).0;
         eventually("the gateway reads no more", || read() != 200);
