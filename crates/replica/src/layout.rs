@@ -70,6 +70,8 @@ pub mod vote {
     pub const PORT: &str = "port";
     /// The stem of the two slots that exist once a command has failed or was skipped.
     pub const SKIPS: &str = "skips";
+    /// The hash of the restore or import with which the group has begun, if that is known.
+    pub const ORIGIN: &str = "origin";
     /// Exists if the commands are CBOR.
     pub const CBOR_MARKER: &str = "cbor";
 }

@@ -37,6 +37,8 @@ pub(crate) struct LocalNode {
     /// The absolute path of `config.import`. That field stays as it was given, because the peers
     /// compare it.
     pub(crate) import: Option<PathBuf>,
+    /// The first state of the group, as the core knew it when it last asked for a vote.
+    pub(crate) origin: Mutex<Option<u64>>,
     pub(crate) port: Port,
     pub(crate) instance: InstanceId,
     pub(crate) build: BuildId,
@@ -74,7 +76,7 @@ impl LocalNode {
         inbox: Inbox,
         tasks: &Handle,
     ) -> Result<Self, Error> {
-        let NodeFiles { lock, instance, replica_group, vote, .. } = files;
+        let NodeFiles { lock, instance, replica_group, vote, origin, .. } = files;
         let lock = Arc::new(lock);
         let kind = ProcessKind::Instance(instance);
         let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
@@ -86,6 +88,7 @@ impl LocalNode {
             feeds: Limit::of_count(config.max_feeds, tasks.clone()),
             build: BuildId::new(config.build.as_deref())?,
             import: config.import.as_deref().map(crate::process::absolute).transpose()?,
+            origin: Mutex::new(origin),
             config,
             port,
             instance,

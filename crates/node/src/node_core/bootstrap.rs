@@ -113,8 +113,25 @@ pub(super) fn incompatibility(
         return Some(mismatch.to_string());
     }
 
+    // The node would get the group's state, and not the one that its administrator has asked for.
+    if me.terms.restore.is_some_and(|wanted| origin_of(me, group, others) != Some(wanted)) {
+        return Some(format!(
+            "group {group} has no record of beginning with this node's `restore` or `import`; to \
+             join it, remove that setting; to restore or import, start all nodes with empty \
+             directories"
+        ));
+    }
+
     // This node may replay the log instead of fetching a snapshot, whose layouts its store checks.
     members.filter_map(|node| me.check_layout(node).err()).map(|error| error.to_string()).next()
+}
+
+/// Returns the first state of a group, as its members report it. Those of 0.2 report their settings,
+/// which may differ, so the one that this node asks for is preferred.
+pub(super) fn origin_of(me: &Description, group: ClusterId, others: &Survey) -> Option<u64> {
+    let members = others.values().filter(|node| node.is_of_cluster(group) && node.vote.is_some());
+    let origins = members.filter_map(|node| node.terms.restore);
+    origins.max_by_key(|origin| Some(*origin) == me.terms.restore)
 }
 
 /// Returns the groups whose primary expects a node at this address, each with its newest value.
@@ -371,6 +388,20 @@ pub(crate) mod tests {
         assert!(blocked(entry_step(&lost_vote, &bootstrap)));
         let started = survey([member("a", 1, false), member("c", 1, true)]);
         assert!(blocked(entry_step(&empty("b", 1), &started)));
+    }
+
+    #[test]
+    fn a_node_with_a_first_state_joins_only_the_group_that_has_begun_with_it() {
+        let joins = |wanted, origin| {
+            let mut me = empty("b", 9);
+            me.terms.restore = wanted;
+            let mut primary = primary("a", 1);
+            primary.terms.restore = origin;
+            matches!(entry_step(&me, &survey([primary])), EntryStep::Join { .. })
+        };
+
+        assert!(joins(Some(7), Some(7)) && joins(None, Some(7)));
+        assert!(!joins(Some(7), Some(8)) && !joins(Some(7), None));
     }
 
     #[test]

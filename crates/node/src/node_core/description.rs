@@ -115,7 +115,8 @@ pub struct BootstrapTerms {
     pub peers: Vec<String>,
     pub replicas: usize,
     pub min_in_sync: Option<u8>,
-    /// A hash of the state to restore or import, because its URL may hold a secret.
+    /// A hash of the state to restore or import, because its URL may hold a secret. A member
+    /// reports the one with which its group has begun, and a node that joins may ask for no other.
     pub restore: Option<u64>,
     /// A node that joins later has to agree in this one, too.
     pub segment_bytes: u64,

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use outrigger_replica::internals::voters::{Acceptor, MAX_VOTERS};
 use outrigger_wal::ClusterId;
 
-use super::bootstrap::{EntryStep, entry_step, first_voter};
+use super::bootstrap::{EntryStep, entry_step, first_voter, origin_of};
 use super::conditions::{Waiting, WaitingFor};
 use super::event::{Action, FileJob};
 use super::failure::Failure;
@@ -102,6 +102,12 @@ impl NodeCore {
 
         match vote {
             Ok(vote) => {
+                // Nobody else belongs to a group that this node bootstraps.
+                if others.values().any(|node| node.is_of_cluster(vote.cluster())) {
+                    self.options.terms.restore =
+                        origin_of(&self.describe(), vote.cluster(), &others);
+                }
+
                 // ORDER: the new replica may replay the whole log, so it knows the skips first.
                 for node in others.values().filter(|node| node.is_of_cluster(vote.cluster())) {
                     self.learn_skips(node);
@@ -113,6 +119,11 @@ impl NodeCore {
                 self.fail(Failure::Unusable(Error::new(ErrorKind::InvalidData, message)));
             }
         }
+    }
+
+    /// Returns the first state of this node's group, which is recorded beside a new vote.
+    pub(crate) const fn origin(&self) -> Option<u64> {
+        self.options.terms.restore
     }
 
     pub(super) fn on_staged(&mut self) {

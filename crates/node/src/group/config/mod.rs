@@ -100,8 +100,8 @@ table! {
         /// Existing data that a new group begins with: the directory of a closed database for a
         /// state on disk, one that an external state machine can restore, or a file with a state in
         /// memory as CBOR. All nodes need the same value, but only the first peer needs the data.
-        /// It is copied when the group is bootstrapped, and ignored from then on. Default: the
-        /// empty state.
+        /// It is copied when the group is bootstrapped. It may stay set in that group, and is
+        /// refused in any other. Default: the empty state.
         pub import: Option<PathBuf>;
         /// Whether a new group begins with the data that is in the first peer's
         /// [`ExternalStateMachine`](crate::ExternalStateMachine). That value is saved when the
@@ -222,7 +222,8 @@ table! {
         #[cfg(feature = "archive")]
         pub archive_keep_snapshots: usize = archive_keep_snapshots();
         /// The first state of a new group, the same on each node. It is read when the group is
-        /// bootstrapped, and ignored from then on. Default: the empty state.
+        /// bootstrapped. It may stay set in that group, and is refused in any other. Default: the
+        /// empty state.
         ///
         /// Needs the feature `archive`.
         #[cfg(feature = "archive")]
@@ -332,17 +333,22 @@ impl NodeConfig {
         }
     }
 
-    /// Returns a hash of what is restored or imported; `None` if a new group begins empty.
+    /// Returns a hash of what is restored or imported; `None` if a new group begins empty. Nodes
+    /// store it, so the hash is a format.
     pub(super) fn first_state(&self) -> Option<u64> {
         archive::restore_hash(self).or(self.import_hash())
     }
 
-    pub(super) fn bootstrap_terms(&self, encoding: CommandEncoding) -> BootstrapTerms {
+    pub(super) fn bootstrap_terms(
+        &self,
+        encoding: CommandEncoding,
+        origin: Option<u64>,
+    ) -> BootstrapTerms {
         BootstrapTerms {
             peers: self.peers.clone(),
             replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),
             min_in_sync: self.min_in_sync,
-            restore: self.first_state(),
+            restore: origin,
             segment_bytes: self.segment_bytes,
             encoding,
         }

@@ -187,6 +187,10 @@ impl Control {
                     self.local.is_fetch_cancelled.send_replace(false);
                 }
 
+                if matches!(job, FileJob::CreateVote(_)) {
+                    *self.local.origin.lock() = self.core.origin();
+                }
+
                 // Sending fails only if the node has been dropped.
                 self.jobs.send(job).ok();
             }

@@ -29,7 +29,7 @@ use crate::group::control::Control;
 use crate::group::control::inbox::{Inbox, Message};
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse, ask_within};
 use crate::group::rpc::requests::NodeRequests;
-use crate::group::storage::{archive, directory, import, skips};
+use crate::group::storage::{archive, directory, import, origin, skips};
 use crate::group::{Shared, blocking_task};
 use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
 use crate::host::replica_dir::read_identity;
@@ -156,7 +156,7 @@ impl<S: ReplicatedState> Shared<S> {
             client_address: config.client_address.clone(),
             instance: self.local.instance,
             replica_group: self.local.group(),
-            terms: config.bootstrap_terms(S::CODEC.encoding),
+            terms: config.bootstrap_terms(S::CODEC.encoding, *self.local.origin.lock()),
             program: Program {
                 build: config.build.clone(),
                 command_version: config.command_version,
@@ -269,6 +269,11 @@ impl<S: ReplicatedState> Shared<S> {
 
     fn create_vote(&self, vote: Acceptor) -> Result<(), Error> {
         let local = &self.local;
+
+        // ORDER: a node with a vote refuses a `restore` or `import` that is not recorded.
+        let first_state = *local.origin.lock();
+        origin::save(&local.config.data_dir, first_state)?;
+
         let vote = directory::create_vote(&local.config.data_dir, vote)?;
         tracing::info!(group = %vote.acceptor().cluster(), "this node has entered a group");
         directory::create_replica(&local.config, local.instance, vote.acceptor())?;

@@ -20,7 +20,7 @@ use outrigger_replica::internals::{
 use outrigger_wal::internals::disk::{DirLock, LOCK_NAME, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, Shortage};
 
-use super::migration;
+use super::{migration, origin};
 use crate::error::Error;
 use crate::group::config::NodeConfig;
 use crate::host::rebuild::OpenStore;
@@ -40,6 +40,8 @@ pub(crate) struct NodeFiles {
     pub(crate) replica_group: Option<ClusterId>,
     pub(crate) vote: Option<VoterHost>,
     pub(crate) generation_state: GenerationState,
+    /// The first state of the node's group. Without a vote, it is the one that is asked for.
+    pub(crate) origin: Option<u64>,
 }
 
 /// Locks and reads the directory of a node, and creates it if it is missing.
@@ -99,13 +101,16 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         return Err(Error::config(dir, Error::NO_LINE, cause).with_advice(advice));
     }
 
+    // A node without a vote compares its setting with those of the members before it enters.
+    let origin = if vote.is_some() { origin::check(config)? } else { config.first_state() };
+
     migration::migrate_generation_state(dir)?;
     let saved = read_generation_state(dir, generation_state_slots(dir))?;
     let generation_state = generation_state_at_start(group, vote.is_some(), saved);
     if generation_state.is_active() {
         remove_generation_state(dir)?;
     }
-    Ok(NodeFiles { lock, instance, replica_group, vote, generation_state })
+    Ok(NodeFiles { lock, instance, replica_group, vote, generation_state, origin })
 }
 
 /// Opens the vote of a node, or returns `None` if it has none.
@@ -271,7 +276,7 @@ pub(crate) fn save_port(dir: &Path, port: u16) -> Result<(), Error> {
 }
 
 /// Replaces a small file, atomically and durably.
-fn replace_text(path: &Path, text: String) -> Result<(), Error> {
+pub(super) fn replace_text(path: &Path, text: String) -> Result<(), Error> {
     let new = path.with_extension("new");
     write_private(&new, text)
         .and_then(|()| replace(&new, path).map_err(std::io::Error::other))

@@ -8,4 +8,5 @@ pub(super) mod directory;
 pub(super) mod encoding;
 pub(super) mod import;
 pub(super) mod migration;
+pub(super) mod origin;
 pub(super) mod skips;

@@ -6,11 +6,11 @@ use outrigger_archive::{Location, Target};
 use outrigger_testkit::eventually_async;
 
 use super::{Counters, Group, add, bootstrap_config, wait_for_role};
-use crate::Engine;
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
 use crate::group::admin::report::NodeReport;
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
 use crate::parts::{PART_BYTES, split};
+use crate::{Engine, ErrorKind};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -62,6 +62,63 @@ async fn the_wiped_first_node_of_a_restored_group_returns_after_the_archive_is_g
     let first = open(0).await.unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;
     assert_eq!(first.write_once(7, 1, add("a")).await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_restore_or_import_is_refused_on_a_directory_that_came_from_elsewhere() {
+    let (old, new) = (Group::new(1), Group::new(1));
+    let location = Location::new(archive_of(&old).await);
+    let latest = Restore::new(location.clone(), Target::Latest);
+    let point = Restore::new(location, Target::Name("one".to_owned()));
+
+    let restored = || config(&new, 0).with_restore(latest.clone());
+    let node = Node::<Counters>::open(restored()).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(2));
+    node.shutdown().await.unwrap();
+
+    for config in [
+        config(&old, 0).with_restore(latest.clone()),
+        config(&old, 0).with_import("state.cbor"),
+        config(&new, 0).with_restore(point),
+        config(&new, 0).with_import("state.cbor"),
+    ] {
+        let error = Node::<Counters>::open(config.with_init(false)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+        assert!(error.to_string().contains("`restore` or `import`"), "{error}");
+    }
+
+    for (config, count) in [(config(&new, 0), 3), (restored(), 4)] {
+        let node = Node::<Counters>::open(config.with_init(false)).await.unwrap();
+        assert_eq!(node.write(add("a")).await, Ok(count));
+        node.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_rebuilt_node_learns_with_which_restore_its_group_has_begun() {
+    let (old, new) = (Group::new(1), Group::new(3));
+    let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
+    let open = |at| Node::<Counters>::open(config(&new, at).with_restore(restore.clone()));
+    let (first, second, third) = tokio::try_join!(open(0), open(1), open(2)).unwrap();
+    eventually_async("all nodes are in sync", async || {
+        [&first, &second, &third].iter().all(|it| it.status().borrow().readiness.is_ready())
+    })
+    .await;
+    third.shutdown().await.unwrap();
+    std::fs::remove_dir_all(new.dir.path().join("2")).unwrap();
+
+    let third = Node::<Counters>::open(config(&new, 2).with_import("state.cbor")).await.unwrap();
+    eventually_async("the import keeps the node out", async || {
+        let waiting = third.status().borrow().waiting.clone();
+        waiting.is_some_and(|waiting| waiting.reason.contains("no record of beginning"))
+    })
+    .await;
+    third.shutdown().await.unwrap();
+
+    let third = Node::<Counters>::open(config(&new, 2)).await.unwrap();
+    wait_for_role(&third, NodeRole::Mirror).await;
+    third.shutdown().await.unwrap();
+    assert_eq!(open(2).await.unwrap().write_once(7, 1, add("a")).await, Ok(2));
 }
 
 #[tokio::test]
