@@ -60,11 +60,12 @@ pub struct ArchiveStatus {
     pub is_complete: bool,
 }
 
-/// Who initializes an empty archive by writing the cluster manifest.
+/// Who writes the cluster manifest.
 #[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ArchiveInitializer {
-    /// The replica itself, as in a group.
+    /// The replica itself, as in a group. It creates a missing archive only after
+    /// [`Archiver::permit_creation`].
     Replica,
     /// The coordinator of the cluster.
     Coordinator,
@@ -85,6 +86,8 @@ struct State {
     /// the store is full.
     rounds: u64,
     is_urgent: bool,
+    /// See [`Archiver::permit_creation`].
+    may_create: bool,
     /// The skipped commands that the archive may lack.
     unrecorded_skips: Option<SkippedCommands>,
     closed: Option<ClosedReplica>,
@@ -134,8 +137,9 @@ impl std::fmt::Debug for Archiver {
 }
 
 impl Archiver {
-    /// Starts to archive a replica and its store. Open the replica with `is_archived`, and give the
-    /// archiver a handle that is not a clone: dropping it interrupts all requests.
+    /// Starts to archive a replica and its store, and creates the archive if it is missing. Open the
+    /// replica with `is_archived`, and give the archiver a handle that is not a clone: dropping it
+    /// interrupts all requests.
     ///
     /// # Errors
     /// The options are invalid, or no thread starts. Errors of the archive show in the status.
@@ -145,7 +149,10 @@ impl Archiver {
         archive: Archive,
         options: ArchiveOptions,
     ) -> Result<Self> {
-        Self::start_with(replica, store, archive, options, ArchiveInitializer::Replica)
+        let archiver =
+            Self::start_with(replica, store, archive, options, ArchiveInitializer::Replica)?;
+        archiver.permit_creation();
+        Ok(archiver)
     }
 
     /// As [`Self::start`], with a choice of who writes the cluster's manifest.
@@ -200,6 +207,29 @@ impl Archiver {
     /// Begins to upload the committed log, without waiting for the interval.
     pub fn flush(&self) {
         self.shared.notify(|state| state.is_urgent = true);
+    }
+
+    /// Lets the archiver create the archive of a new group, as soon as the store allows it.
+    pub fn permit_creation(&self) {
+        self.shared.notify(|state| state.may_create = true);
+    }
+
+    /// Creates the archive of a group now, because an administrator has asked for it.
+    ///
+    /// # Errors
+    /// The location has an archive already, or cannot be written.
+    pub fn create_archive(&self) -> Result<()> {
+        let Shared { source, archive, .. } = &*self.shared;
+        let identity = source.identity();
+        match archive.check_owner(identity.cluster) {
+            Err(ArchiveError::NoArchive) => {}
+            Err(error) => return Err(error),
+            Ok(()) => return Err(ArchiveError::Config("the archive exists already".to_owned())),
+        }
+
+        archive.claim(identity.cluster, identity.shard.0)?;
+        self.flush();
+        Ok(())
     }
 
     /// Records in the archive that these commands are skipped, before any further log is uploaded.
@@ -354,8 +384,8 @@ impl Shared {
             let has_whole_object = due_lsn.is_some_and(|due_lsn| commit >= due_lsn);
             if has_log && (request.is_urgent || began >= due_at || has_whole_object) {
                 let result = match self.upload_round(&mut uploader, &mut must_claim, &request) {
-                    Err(ArchiveError::NoArchive) if uploader.manifest.is_some() => {
-                        Err(ArchiveError::Vanished)
+                    Err(ArchiveError::NoArchive) => {
+                        self.on_missing(initializer, &uploader, started)
                     }
                     result => result,
                 };
@@ -383,6 +413,27 @@ impl Shared {
         }
     }
 
+    /// Returns the result of a round that has found no archive.
+    fn on_missing(
+        &self,
+        initializer: ArchiveInitializer,
+        uploader: &Uploader,
+        started: Instant,
+    ) -> Result<bool> {
+        let has_seen_archive = uploader.manifest.is_some();
+        if initializer == ArchiveInitializer::Coordinator {
+            let error =
+                if has_seen_archive { ArchiveError::Vanished } else { ArchiveError::NoArchive };
+            return Err(error);
+        }
+
+        // The first node of a new group is about to create it. Until then the status shows that
+        // nothing can be restored.
+        let is_new_group =
+            self.source.replica.status().epoch.number <= 1 && started.elapsed() < START_TIME;
+        if is_new_group && !has_seen_archive { Ok(false) } else { Err(ArchiveError::Missing) }
+    }
+
     /// Waits until `due_at`, for one tick at most, or until a caller needs a round.
     fn wait_for_round(&self, due_at: Instant) -> RoundRequest {
         let mut pause = due_at.saturating_duration_since(Instant::now()).min(TICK);
@@ -408,14 +459,22 @@ impl Shared {
         must_claim: &mut bool,
         request: &RoundRequest,
     ) -> Result<bool> {
+        let identity = self.source.identity();
+        let may_create = self.state.lock().may_create;
+        if may_create {
+            self.archive.begin(identity.cluster)?;
+            self.state.lock().may_create = false;
+        }
+
         if *must_claim {
-            let identity = self.source.identity();
-            self.archive.claim(identity.cluster, identity.shard.0)?;
+            self.archive.claim_existing(identity.cluster, identity.shard.0)?;
             *must_claim = false;
         }
 
         let skips = self.state.lock().unrecorded_skips.clone();
         if let Some(skips) = skips {
+            // Nothing is written where the archive is missing.
+            self.archive.cluster_manifest()?;
             self.archive.add_skipped_commands(&skips)?;
             self.state.lock().unrecorded_skips.take_if(|unrecorded| *unrecorded == skips);
         }

@@ -92,6 +92,12 @@ pub enum ArchiveError {
         /// Its name below the archive's URL.
         object: String,
     },
+    /// A group has no archive at its location, and creates one only when it is told to.
+    #[error(
+        "the archive is missing; mount it on this host, and check the URL. If it is new, or was \
+         deleted on purpose, create it with the command `group begin-archive`"
+    )]
+    Missing,
 }
 
 impl ArchiveError {

@@ -52,6 +52,8 @@ pub(crate) struct LocalNode {
     /// The same as in `routing_state`, for writes.
     pub(crate) awaits_migration: AtomicBool,
     pub(crate) command_filter: Arc<CommandFilter>,
+    /// Whether this node has bootstrapped its group, and has yet to open its replica.
+    pub(crate) is_bootstrapping: AtomicBool,
     /// Whether the closed store was fetched, and so checked, since it was last open.
     pub(crate) is_store_fetched: AtomicBool,
     /// Whether the core has cancelled the latest fetch of the primary's state.
@@ -99,6 +101,7 @@ impl LocalNode {
             allows_local_reads: AtomicBool::new(false),
             awaits_migration: AtomicBool::new(true),
             command_filter: Arc::default(),
+            is_bootstrapping: AtomicBool::new(false),
             is_store_fetched: AtomicBool::new(false),
             is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),

@@ -224,9 +224,20 @@ impl GroupState {
     /// # Errors
     /// As that method.
     pub async fn create_restore_point(&self, name: String, limit: Duration) -> Result<(), Error> {
+        self.change_archive(&NodeRequest::CreateRestorePoint { name }, limit).await
+    }
+
+    /// Has the primary create the group's archive, as `Node::begin_archive` does.
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn begin_archive(&self, limit: Duration) -> Result<(), Error> {
+        self.change_archive(&NodeRequest::BeginArchive, limit).await
+    }
+
+    async fn change_archive(&self, request: &NodeRequest, limit: Duration) -> Result<(), Error> {
         let primary = self.primary_target()?;
-        let request = NodeRequest::CreateRestorePoint { name };
-        match ask_within(self.tls.as_ref(), &primary, &request, limit).await {
+        match ask_within(self.tls.as_ref(), &primary, request, limit).await {
             // This reason has its own advice.
             Ok(NodeResponse::Refused(reason)) => Err(Error::refused(reason)),
             other => outcome(&primary, other),

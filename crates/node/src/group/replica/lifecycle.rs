@@ -56,6 +56,9 @@ impl<S: ReplicatedState> Shared<S> {
     ) -> Result<(), Error> {
         let local = &self.local;
         let vote = local.vote.acceptor();
+        if let Some(vote) = &vote {
+            self.note_bootstrap(vote);
+        }
 
         // A node that has left its generation must not vote in it again.
         let is_active = generation_state.is_active();
@@ -277,8 +280,18 @@ impl<S: ReplicatedState> Shared<S> {
         let vote = directory::create_vote(&local.config.data_dir, vote)?;
         tracing::info!(group = %vote.acceptor().cluster(), "this node has entered a group");
         directory::create_replica(&local.config, local.instance, vote.acceptor())?;
+        self.note_bootstrap(vote.acceptor());
         local.vote.install(vote);
         Ok(())
+    }
+
+    /// Notes whether this node has bootstrapped the group of its vote, and no primary has started.
+    fn note_bootstrap(&self, vote: &Acceptor) {
+        let group = vote.cluster();
+        let is_first = group == group.first_generation()
+            && vote.promised().number == 0
+            && vote.accepted().config.primary == self.local.instance;
+        self.local.is_bootstrapping.store(is_first, Ordering::Relaxed);
     }
 
     fn save_skips(&self, record: &SkipRecord, held: Option<CommandId>) -> Result<(), Error> {
@@ -297,6 +310,9 @@ impl<S: ReplicatedState> Shared<S> {
 
     fn open_replica(&self) -> Result<(), Error> {
         let running = self.open_running()?;
+        if self.local.is_bootstrapping.swap(false, Ordering::Relaxed) {
+            archive::permit_creation(&running.member.host);
+        }
         self.running.store(Some(running));
         Ok(())
     }

@@ -78,6 +78,8 @@ pub(crate) enum NodeRequest {
     TryClone,
     /// Confirm that a majority has the state of this mirror, if the node is the primary.
     ConfirmMirror(InstanceId),
+    /// Create the group's archive, which is missing.
+    BeginArchive,
 }
 
 impl NodeRequest {
@@ -136,6 +138,7 @@ impl Call for NodeRequest {
             | Self::TakeOver
             | Self::ForcePrimary(_)
             | Self::Compare
+            | Self::BeginArchive
             | Self::Skip(_) => Service::NodeAdmin,
         }
     }

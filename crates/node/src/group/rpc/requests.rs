@@ -199,6 +199,12 @@ impl NodeRequests {
                     Err(error) => NodeResponse::Refused(error.to_string()),
                 }
             }),
+            NodeRequest::BeginArchive => self.respond_later(reply, async move {
+                match archive::begin(&local).await {
+                    Ok(()) => NodeResponse::Changed,
+                    Err(error) => NodeResponse::Refused(error.to_string()),
+                }
+            }),
             NodeRequest::Compare => {
                 self.pass_to_core(reply, Request::Copy(CopyPurpose::Comparison))
             }

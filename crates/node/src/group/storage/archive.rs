@@ -2,6 +2,10 @@
 //!
 //! Only the first peer restores, and only during bootstrap. It becomes the first primary, and the
 //! other nodes get a base backup from it.
+//!
+//! Likewise, only that peer creates the archive, and only for a new group. Later, a node cannot tell
+//! a new location from one that is not mounted, or was deleted. So a missing archive is a fault,
+//! until an administrator asks for a new one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -193,6 +197,27 @@ pub(crate) fn open_host(
     Ok(host)
 }
 
+/// Lets the first replica of a new group create the archive.
+pub(crate) fn permit_creation(host: &ReplicaHost) {
+    if let Some(archiver) = host.archiver() {
+        archiver.permit_creation();
+    }
+}
+
+/// Creates the missing archive of a running group.
+pub(crate) async fn begin(local: &LocalNode) -> Result<(), Error> {
+    let member = local.member().ok_or_else(no_archive)?;
+    let archiver = member.host.archiver().ok_or_else(no_archive)?;
+    record_skips(&member.host, &local.command_filter);
+    drop(member);
+
+    Ok(outrigger_archive::internals::detached(move || archiver.create_archive()).await?)
+}
+
+fn no_archive() -> ArchiveError {
+    ArchiveError::Config("the node has no archive".to_owned())
+}
+
 pub(crate) fn fault(host: &ReplicaHost) -> Option<ArchiveFault> {
     let status = host.archiver()?.status();
     match status.failure.filter(|failure| !failure.is_over) {
@@ -215,9 +240,8 @@ pub(crate) fn record_skips(host: &ReplicaHost, filter: &CommandFilter) {
 
 /// Creates a restore point, if this node is the primary.
 pub(crate) async fn create_restore_point(local: &LocalNode, name: String) -> Result<(), Error> {
-    let Some(archiver) = local.member().and_then(|member| member.host.archiver()) else {
-        return Err(ArchiveError::Config("the node has no archive".to_owned()).into());
-    };
+    let archiver =
+        local.member().and_then(|member| member.host.archiver()).ok_or_else(no_archive)?;
 
     let max_wait = local.config.write_timeout;
     let create = move || archiver.create_restore_point(&name, max_wait);
@@ -235,6 +259,21 @@ impl<S: ReplicatedState> Node<S> {
         let archiver = local.member()?.host.archiver()?;
         let holds_data = local.routing_state.read().holds_data;
         holds_data.then(|| archiver.status())
+    }
+
+    /// Creates the group's archive, as the command `group begin-archive` does. A new group does that
+    /// by itself. Call this when an administrator has given a running group a new
+    /// [`NodeConfig::archive`], or has deleted its archive on purpose.
+    ///
+    /// Needs the feature `archive`.
+    ///
+    /// # Errors
+    /// The node has no open replica or no `archive`, or the location cannot be written. It is also
+    /// an error if the archive exists, because a call at every start would hide a missing mount.
+    pub async fn begin_archive(&self) -> Result<(), Error> {
+        let shared = &self.shared;
+        shared.check_open()?;
+        on_runtime(shared.runtime(), std::pin::pin!(begin(&shared.local))).await
     }
 
     /// Creates a named restore point at the current state, and returns once it can be restored. Any

@@ -15,6 +15,8 @@ use crate::host::{LockedReplica, ReplicaDir, ReplicaHost, ReplicaParts};
 use crate::node_core::ArchiveFault;
 use crate::state_machine::{CommandFilter, ReplicatedState};
 
+const NO_FEATURE: &str = "the program was built without the feature `archive`";
+
 pub(crate) fn open_host(
     _: &NodeConfig,
     locked: LockedReplica,
@@ -33,8 +35,14 @@ pub(crate) const fn fault(_: &ReplicaHost) -> Option<ArchiveFault> {
 
 pub(crate) const fn record_skips(_: &ReplicaHost, _: &CommandFilter) {}
 
+pub(crate) const fn permit_creation(_: &ReplicaHost) {}
+
+pub(crate) async fn begin(_: &LocalNode) -> Result<(), Error> {
+    Err(Error::refused(NO_FEATURE))
+}
+
 pub(crate) async fn create_restore_point(_: &LocalNode, _name: String) -> Result<(), Error> {
-    Err(Error::refused("the program was built without the feature `archive`"))
+    Err(Error::refused(NO_FEATURE))
 }
 
 pub(crate) fn stage<S: ReplicatedState>(

@@ -13,6 +13,7 @@ use crate::parts::{PART_BYTES, split};
 use crate::{Engine, ErrorKind};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_millis(100);
 
 fn config(group: &Group, at: usize) -> NodeConfig {
     let dir = group.dir.path().join(at.to_string());
@@ -44,6 +45,67 @@ async fn a_node_reports_trouble_for_as_long_as_its_archive_refuses_it() {
     assert!(trouble().is_some_and(|it| it.contains("archive")), "{:?}", trouble());
     std::fs::rename(old.dir.path().join("archive"), old.dir.path().join("moved")).unwrap();
     eventually_async("the trouble is over", async || trouble().is_none()).await;
+}
+
+async fn wait_until_missing(node: &Node<Counters>) {
+    eventually_async("the missing archive is a fault", async || {
+        let trouble = NodeReport::of(&node.shared.local).trouble;
+        trouble.is_some_and(|trouble| trouble.contains("the archive is missing"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_missing_archive_is_a_fault_until_it_returns_or_a_new_one_is_asked_for() {
+    let group = Group::new(1);
+    let url = archive_of(&group).await;
+    let archive = group.dir.path().join("archive");
+    let unmounted = group.dir.path().join("unmounted");
+    std::fs::rename(&archive, &unmounted).unwrap();
+
+    let config = config(&group, 0).with_archive(&url).with_archive_interval(INTERVAL);
+    let node = Node::<Counters>::open(config.with_init(false)).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(2));
+    wait_until_missing(&node).await;
+    assert!(!archive.exists());
+
+    std::fs::rename(&unmounted, &archive).unwrap();
+    node.create_restore_point("two").await.unwrap();
+    let refusal = node.begin_archive().await.unwrap_err();
+    assert!(refusal.to_string().contains("exists already"), "{refusal}");
+
+    std::fs::rename(&archive, &unmounted).unwrap();
+    wait_until_missing(&node).await;
+    node.begin_archive().await.unwrap();
+    eventually_async("the new archive has a snapshot", async || {
+        node.create_restore_point("three").await.is_ok()
+    })
+    .await;
+
+    let restore = Restore::new(Location::new(url), Target::Name("three".to_owned()));
+    let new = Group::new(1);
+    let restored = self::config(&new, 0).with_restore(restore);
+    assert_eq!(Node::<Counters>::open(restored).await.unwrap().write(add("a")).await, Ok(3));
+}
+
+#[tokio::test]
+async fn a_rebuilt_first_node_begins_no_archive_in_the_place_of_a_missing_one() {
+    let group = Group::new(3);
+    let url = |name| format!("file://{}/{name}", group.dir.path().display());
+    let open = |at, name| Node::<Counters>::open(config(&group, at).with_archive(url(name)));
+    let (first, second, third) =
+        tokio::try_join!(open(0, "archive"), open(1, "archive"), open(2, "archive")).unwrap();
+    first.create_restore_point("one").await.unwrap();
+    eventually_async("all nodes are in sync", async || {
+        [&first, &second, &third].iter().all(|it| it.status().borrow().readiness.is_ready())
+    })
+    .await;
+
+    first.shutdown().await.unwrap();
+    std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
+    let first = open(0, "root-disk").await.unwrap();
+    wait_until_missing(&first).await;
+    assert!(!group.dir.path().join("root-disk").exists());
 }
 
 #[tokio::test]

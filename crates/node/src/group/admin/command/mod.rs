@@ -180,6 +180,8 @@ enum Verb {
         #[arg(value_parser = Address::parse_remote)]
         address: String,
     },
+    /// Create the archive of a running group, if its URL is new or it was deleted on purpose
+    BeginArchive,
     /// Create a restore point, and wait until it can be restored
     Mark {
         /// Name of the restore point
@@ -286,6 +288,7 @@ impl Session<'_> {
             }
             Verb::AddNode { address, .. } => format!("add {address} to the group"),
             Verb::RemoveNode { address } => format!("remove {address} from the group"),
+            Verb::BeginArchive => "create a new archive, without any earlier moment".to_owned(),
             Verb::Mark { name } => format!("create the restore point {name}"),
             Verb::SkipCommand { lsn, .. } => {
                 describe_skip(&self.state, self.command_to_skip(*lsn)?)
@@ -319,6 +322,10 @@ impl Session<'_> {
             Verb::RemoveNode { address } => {
                 state.remove_node(address.clone(), *limit).await?;
                 format!("{address} was removed from the group")
+            }
+            Verb::BeginArchive => {
+                state.begin_archive(*limit).await?;
+                format!("the archive is created; `{program} state` shows when it can be restored")
             }
             Verb::Mark { name } => {
                 state.create_restore_point(name.clone(), *limit).await?;
