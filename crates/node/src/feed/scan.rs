@@ -87,15 +87,19 @@ pub(super) fn read_batch<T>(
 ) -> Result<Batch<T>, Error> {
     let replica = log.replica();
     let start = replica.log_start();
-    if seen < start {
-        return Err(not_retained(log, seen));
-    }
 
     // Blocks that were read for a scan are of no use to the one that replaces it.
     let (mut scan, blocks) = match scan {
         Some(scan) if scan.block >= start => (scan, blocks),
         _ => (Scan::before(seen, replica), None),
     };
+
+    // ORDER: checked after the scan has begun, because it begins with the log if that is recycled
+    // meanwhile.
+    if scan.start > seen {
+        return Err(not_retained(log, seen));
+    }
+
     let blocks = match blocks {
         Some(blocks) => blocks,
         None => applied_blocks(replica, scan.block)?.ok_or_else(|| not_retained(log, seen))?,
