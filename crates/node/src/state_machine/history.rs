@@ -8,7 +8,7 @@
 //! | rest of the key | value |
 //! |---|---|
 //! | 4 | the time of the latest command |
-//! | 5, end of a record that was skipped | nothing |
+//! | 5, end of a record that was skipped, or 0 if none is forgotten | nothing |
 //! | 6 | the encoding of commands and replies: 0 for postcard, 1 for CBOR |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,8 +88,7 @@ impl History {
         if let Some(reply) =
             WriteReply::of_repeated(&codec.reply, &self.sessions, head.name, digest, record.lsn)
         {
-            self.skipped.insert(record.end.0);
-            self.forget_oldest_skips();
+            self.add_skip(record.end);
             return Ok((head, reply));
         }
 
@@ -118,7 +117,13 @@ impl History {
         entry::catch_panic(record, digest).ok()?
     }
 
-    fn forget_oldest_skips(&mut self) {
+    fn add_skip(&mut self, end: Lsn) {
+        // A full set says that nothing is known before its first entry. Nothing is forgotten when it
+        // fills, so it then gets a first entry that is no record.
+        if self.skipped.insert(end.0) && self.skipped.len() == MAX_SKIPPED {
+            self.skipped.insert(0);
+        }
+
         // Nothing is known before the first entry that remains, so the second one decides.
         while self.skipped.len() > MAX_SKIPPED
             && let Some(&second) = self.skipped.iter().nth(1)
@@ -178,6 +183,9 @@ impl History {
             changes.insert(ENCODING_KEY.into(), Some(stored_encoding(encoding).into()));
         }
 
+        if self.skipped.first() == Some(&0) {
+            changes.insert(key(0), Some(Bytes::new()));
+        }
         for &end in self.skipped.range(self.stored_until.saturating_add(1)..) {
             changes.insert(key(end), Some(Bytes::new()));
             self.stored_until = end;

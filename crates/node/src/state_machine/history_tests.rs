@@ -268,3 +268,24 @@ fn release_0_2_reads_sessions_with_digests_and_its_own_have_none() {
     let mut upgraded: History = through_snapshot(&old);
     assert_eq!(write_as::<u32, u32>(&mut upgraded, &2), WriteReply::Reply(REPLY.to_owned()));
 }
+
+#[test]
+fn retained_log_before_the_first_skipped_record_stays_readable() {
+    let head = Head { reply: super::ReplyId::default(), name: NAME, stamp: Stamp::default() };
+    let codec = CommandCodec::new(CommandEncoding::Postcard);
+    let body = entry::encode(codec.encoding, &head, &[]).unwrap();
+    let mut history = History::default();
+    history.retained_from = Some(Lsn(10));
+    for end in 20..MAX_SKIPPED as u64 + 100 {
+        let record = record(end, body.clone());
+        history.apply(&codec, &record, &ReplayEnd::default(), |()| Ok(())).unwrap();
+    }
+
+    let mut loaded = History::default();
+    for (key, value) in history.drain_changed() {
+        loaded.import(&key, &value.unwrap()).unwrap();
+    }
+    for history in [history, loaded] {
+        assert_eq!([20, 21].map(|end| history.was_skipped(Lsn(end))), [Some(false), Some(true)]);
+    }
+}
