@@ -31,20 +31,20 @@ impl SqliteStateMachine for Topic {
 #[test]
 fn the_log_is_kept_from_the_position_in_a_table() {
     let site = Site::new(1);
-    let mut config = site.config(0).with_segment_bytes(1 << 20);
+    let mut config = site.config(0).with_segment_bytes(4 << 20);
     config.settings.retain_bytes = 0;
     config.settings.slot_min_free_bytes = 0;
     let node = Node::<Sqlite<Topic>>::open_blocking(config).unwrap();
     node.blocking().init().unwrap();
 
     let write = |position| node.blocking().write(("m".repeat(200_000), position)).unwrap().unwrap();
-    let ends = Vec::from_iter((0..25).map(|_| write(None)));
-    write(Some(ends[10]));
+    let ends = Vec::from_iter((0..55).map(|_| write(None)));
+    write(Some(ends[25]));
     eventually("log is recycled", || {
         node.blocking().take_snapshot().unwrap();
         *node.blocking().log_range().unwrap().start() > Lsn::ZERO
     });
 
-    let mut feed = node.subscribe(Lsn(ends[10].cast_unsigned()));
-    assert_eq!(feed.blocking().recv().unwrap().0, Lsn(ends[11].cast_unsigned()));
+    let mut feed = node.subscribe(Lsn(ends[25].cast_unsigned()));
+    assert_eq!(feed.blocking().recv().unwrap().0, Lsn(ends[26].cast_unsigned()));
 }

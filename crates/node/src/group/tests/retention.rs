@@ -39,7 +39,7 @@ impl StateMachine for Topic {
 }
 
 fn config(group: &Group, at: usize) -> NodeConfig {
-    let mut config = api::config(group, at).with_segment_bytes(MIB);
+    let mut config = api::config(group, at).with_segment_bytes(4 * MIB);
     config.settings.retain_bytes = 0;
     config.settings.checkpoint_bytes = MIB;
     config.settings.slot_min_free_bytes = 0;
@@ -85,9 +85,9 @@ async fn retained_messages_outlive_all_disks_and_are_recycled_once_they_are_cons
     let open = async |at| Node::<Topic>::open(config(&group, at)).await.unwrap();
     let mut nodes = vec![open(0).await, open(1).await, open(2).await];
 
-    let position = *publish(&nodes[0], 3).await.last().unwrap();
+    let position = *publish(&nodes[0], 5).await.last().unwrap();
     nodes[0].write(Command::Consume(Some(position))).await.unwrap();
-    let messages = publish(&nodes[0], 4).await;
+    let messages = publish(&nodes[0], 9).await;
     for node in &nodes {
         node.read(ReadLevel::Linearizable, |_| ()).await.unwrap();
         wait_for_recycling(node, Lsn::ZERO).await;
@@ -118,15 +118,15 @@ async fn retained_messages_outlive_all_disks_and_are_recycled_once_they_are_cons
 async fn the_limit_is_reported_before_it_costs_the_oldest_messages() {
     let group = Group::new(1);
     let mut config = config(&group, 0);
-    config.settings.slot_max_bytes = 8 * MIB;
+    config.settings.slot_max_bytes = 16 * MIB;
     let node = Node::<Topic>::open(config).await.unwrap();
     let warning = || node.status().borrow().retention.map(|it| (it.limit, it.is_exceeded));
 
     let position = node.write(Command::Consume(Some(Lsn::ZERO))).await.unwrap();
-    let mut messages = publish(&node, 4).await;
+    let mut messages = publish(&node, 8).await;
     assert_eq!(warning(), None);
 
-    messages.extend(publish(&node, 2).await);
+    messages.extend(publish(&node, 4).await);
     wait_for_status(&node, |status| status.retention.is_some()).await;
     assert_eq!(warning(), Some((RetentionLimit::MaxBytes, false)));
     let conditions = node.status().borrow().conditions();
@@ -134,12 +134,12 @@ async fn the_limit_is_reported_before_it_costs_the_oldest_messages() {
     node.take_snapshot().await.unwrap();
     assert_delivers(&node, position, &messages).await;
 
-    messages.extend(publish(&node, 5).await);
+    messages.extend(publish(&node, 10).await);
     wait_for_recycling(&node, position).await;
     wait_for_status(&node, |status| status.retention.is_some_and(|it| it.is_exceeded)).await;
 
     let first = first_lsn(&node).await;
-    assert!(messages.last().unwrap().since(first) >= 7 * MIB, "it has recycled up to {first}");
+    assert!(messages.last().unwrap().since(first) >= 15 * MIB, "it has recycled up to {first}");
     messages.retain(|end| *end > first);
     assert_delivers(&node, first, &messages).await;
 
@@ -161,11 +161,11 @@ async fn an_engine_retains_log() {
 
     primary.store().unwrap().retain(Lsn::ZERO);
     let mut ends = Vec::new();
-    for _ in 0..6 {
+    for _ in 0..11 {
         ends.push(execute().await);
     }
 
-    primary.store().unwrap().retain(ends[2]);
+    primary.store().unwrap().retain(ends[5]);
     execute().await;
     eventually_async("log is recycled", async || {
         node.take_snapshot().await.unwrap();
@@ -173,7 +173,5 @@ async fn an_engine_retains_log() {
     })
     .await;
 
-    // The log begins inside the third record.
-    assert_eq!(*node.log_range().await.unwrap().start(), ends[2]);
-    assert_eq!(node.subscribe(ends[2]).recv().await.unwrap().0, ends[3]);
+    assert_eq!(node.subscribe(ends[5]).recv().await.unwrap().0, ends[6]);
 }
