@@ -10,11 +10,12 @@
 //! failover. The incomplete record is then discarded when the next epoch or record begins. A primary
 //! that gives a record up within its epoch logs [`ABORT_BATCH`], since neither may ever follow.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use outrigger_replica::internals::batches;
-use outrigger_replica::{StateStore, StoreError};
+use outrigger_replica::{Replica, ReplicaError, StateStore, StoreError};
 use outrigger_wal::{Block, Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
 
@@ -158,17 +159,49 @@ impl Assembly {
     }
 }
 
+/// The latest LSN that a store has reached and that is not inside a record. Clones share it.
+///
+/// Only such an LSN is handed to users. Log that is retained from another one may lack the first
+/// parts of the next record.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct WholeLsn(Arc<AtomicU64>);
+
+impl WholeLsn {
+    pub(crate) fn get(&self) -> Lsn {
+        Lsn(self.0.load(Ordering::Acquire))
+    }
+
+    /// Waits until `replica`, which drives the store, has moved this LSN past `seen`.
+    pub(crate) async fn after(&self, seen: Lsn, replica: &Replica) -> Result<Lsn, ReplicaError> {
+        let mut applied = seen;
+        loop {
+            applied = replica.applied(applied.saturating_add(1)).await?;
+            let whole = self.get();
+            if whole > seen {
+                return Ok(whole);
+            }
+        }
+    }
+
+    fn advance(&self, to: Lsn) {
+        self.0.fetch_max(to.0, Ordering::AcqRel);
+    }
+}
+
 /// Passes the log to a store as whole records, and keeps the store's applied LSN before a record
 /// that is incomplete. A checkpoint inside a record would lose its first parts.
 #[derive(Debug)]
 pub(crate) struct Reassembly {
     assembly: Mutex<Assembly>,
     position: AtomicU64,
+    whole: WholeLsn,
 }
 
 impl Reassembly {
-    pub(crate) fn new(store: &dyn StateStore) -> Self {
-        Self { assembly: Mutex::default(), position: store.applied().0.into() }
+    pub(crate) fn new(store: &dyn StateStore, whole: WholeLsn) -> Self {
+        let applied = store.applied();
+        whole.advance(applied);
+        Self { assembly: Mutex::default(), position: applied.0.into(), whole }
     }
 
     /// Returns how far the log has been passed to this, which may be inside a record.
@@ -217,6 +250,7 @@ impl Reassembly {
         if assembly.start.is_some_and(|from| from < start) {
             *assembly = Assembly::default();
             store.advance(self.position());
+            self.whole.advance(self.position());
         }
     }
 
@@ -229,6 +263,7 @@ impl Reassembly {
         if complete > store.applied() {
             store.advance(complete);
         }
+        self.whole.advance(complete);
         self.position.store(to.0, Ordering::Release);
     }
 }

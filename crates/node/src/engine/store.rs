@@ -15,7 +15,7 @@ use outrigger_wal::internals::disk::DirLock;
 use outrigger_wal::{Epoch, Lsn, LsnRange, Record};
 use parking_lot::Mutex;
 
-use crate::parts::{self, PART_BYTES, Reassembly};
+use crate::parts::{self, PART_BYTES, Reassembly, WholeLsn};
 use crate::state_machine::{Replies, Seen};
 
 type Open<S> = Box<dyn Fn() -> Result<S, StoreError> + Send + Sync>;
@@ -76,13 +76,14 @@ impl<S: StateStore> EngineStore<S> {
         open: impl Fn() -> Result<S, StoreError> + Send + Sync + 'static,
     ) -> Result<Self, StoreError> {
         let store = open()?;
+        let replies = Replies::new()?;
         Ok(Self {
             open: Box::new(open),
             runs_ahead: store.runs_ahead(),
             applied: store.applied().0.into(),
             checkpointed: store.checkpointed().0.into(),
-            slot: Mutex::new(Slot::Open(Instance::new(store, Lsn::ZERO))),
-            replies: Replies::new()?,
+            slot: Mutex::new(Slot::Open(Instance::new(store, Lsn::ZERO, &replies.whole))),
+            replies,
             lock: None,
         })
     }
@@ -168,7 +169,7 @@ impl<S: StateStore> StoreHooks for EngineStore<S> {
         }
 
         self.applied.store(store.applied().0, Ordering::Release);
-        *self.slot.lock() = Slot::Open(Instance::new(store, committed));
+        *self.slot.lock() = Slot::Open(Instance::new(store, committed, &self.replies.whole));
         Ok(())
     }
 
@@ -285,9 +286,9 @@ impl<S> fmt::Debug for EngineStore<S> {
 }
 
 impl<S: StateStore> Instance<S> {
-    fn new(store: S, replay_end: Lsn) -> Arc<Self> {
+    fn new(store: S, replay_end: Lsn, whole: &WholeLsn) -> Arc<Self> {
         Arc::new(Self {
-            parts: Reassembly::new(&store),
+            parts: Reassembly::new(&store, whole.clone()),
             store,
             replay_end,
             ahead_in: OnceLock::new(),

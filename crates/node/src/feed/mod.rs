@@ -182,7 +182,8 @@ pub(crate) async fn log_range<T: 'static>(
         if log.replica().has_stopped() {
             return Err(single_replica::closed());
         }
-        Ok(first?..=log.replica().applied_lsn())
+        let first = first?;
+        Ok(first..=log.last_whole().max(first))
     })
     .await
 }

@@ -40,6 +40,11 @@ pub(crate) trait OpenLog<T>: Send {
     /// batches are the embedder's own.
     fn has_parts(&self) -> bool;
 
+    /// Returns the latest applied LSN that is not inside a record.
+    fn last_whole(&self) -> Lsn {
+        self.replica().applied_lsn()
+    }
+
     /// Returns the lowest LSN after which [`Self::decode`] knows which records have taken effect.
     fn decodes_from(&self) -> Lsn {
         Lsn::ZERO

@@ -91,6 +91,10 @@ impl<S: ReplicatedState> OpenLog<S::Change> for StateLog<S> {
         true
     }
 
+    fn last_whole(&self) -> Lsn {
+        S::replies(&self.state.store).whole.get()
+    }
+
     fn decodes_from(&self) -> Lsn {
         S::replies(&self.state.store).skips_known_from()
     }

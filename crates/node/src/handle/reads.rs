@@ -105,7 +105,8 @@ impl<S: ReplicatedState> StateHandle<S> {
 
     /// Waits until this replica has applied log after `seen`, and returns how far it has applied.
     /// Begin with `Lsn::ZERO`, read the state after each call, and pass on the result: then no
-    /// change is missed. It may also return when no command has changed anything.
+    /// change is missed. It may also return when no command has changed anything. The result never
+    /// lies inside a large command, so a state can retain the log from there.
     ///
     /// It has no time limit, and goes on waiting through failovers and rebuilds.
     ///
@@ -119,9 +120,10 @@ impl<S: ReplicatedState> StateHandle<S> {
         let applied = async {
             loop {
                 // Not the store, which a wait that nobody polls would keep from being rebuilt.
-                let replica = self.owner.open_state().map(|it| it.replica.clone());
-                if let Some(replica) = replica
-                    && let Ok(applied) = replica.applied(seen.saturating_add(1)).await
+                let log = (self.owner.open_state())
+                    .map(|it| (it.replica.clone(), S::replies(&it.store).whole.clone()));
+                if let Some((replica, whole)) = log
+                    && let Ok(applied) = whole.after(seen, &replica).await
                 {
                     return applied;
                 }

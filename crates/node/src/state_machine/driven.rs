@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::context::ReplayEnd;
 use super::maintenance::MaintenanceTracker;
 use super::skips::{CommandFilter, Describe};
-use crate::parts::{Logged, Reassembly};
+use crate::parts::{Logged, Reassembly, WholeLsn};
 
 /// A store that takes the log as it is, with its large records in parts. A replica, a rebuild and a
 /// restore each need one.
@@ -39,11 +39,12 @@ pub(super) struct CommandStore {
 impl CommandStore {
     pub(super) fn new(
         store: Arc<dyn StateStore>,
+        whole: WholeLsn,
         filter: Arc<CommandFilter>,
         describe: Describe,
     ) -> Self {
         Self {
-            parts: Reassembly::new(&*store),
+            parts: Reassembly::new(&*store, whole),
             store,
             joined: Mutex::default(),
             large_command: MaintenanceTracker::default(),

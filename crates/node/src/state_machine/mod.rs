@@ -229,7 +229,8 @@ pub trait ReplicatedState: 'static {
     /// `store`, and holds the parts of an incomplete one, so each open store needs just one.
     #[doc(hidden)]
     fn driven(store: Arc<Self::Store>, filter: Arc<CommandFilter>) -> Arc<dyn DrivenStore> {
-        Arc::new(driven::CommandStore::new(store, filter, entry::describe::<Self>))
+        let whole = Self::replies(&store).whole.clone();
+        Arc::new(driven::CommandStore::new(store, whole, filter, entry::describe::<Self>))
     }
 
     /// Returns the number of migrations that the program has.

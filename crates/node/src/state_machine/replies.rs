@@ -15,6 +15,7 @@ use super::codec::MessageCodec;
 use super::command_digest::CommandDigest;
 use super::entry::{Head, Stamp};
 use super::history::History;
+use crate::parts::WholeLsn;
 use crate::sessions::{Known, Sessions, WriteName};
 
 /// Replies that callers wait for. A reply is `None` until its command is applied.
@@ -25,6 +26,8 @@ pub struct Replies<R> {
     latest_micros: AtomicU64,
     latest_skipped: AtomicU64,
     skips_known_from: AtomicU64,
+    /// Set by whatever drives the store, and read without waiting for `apply`.
+    pub(crate) whole: WholeLsn,
 }
 
 struct Waiting<R> {
@@ -106,6 +109,7 @@ impl<R> Replies<R> {
             latest_micros: 0.into(),
             latest_skipped: 0.into(),
             skips_known_from: 0.into(),
+            whole: WholeLsn::default(),
         })
     }
 

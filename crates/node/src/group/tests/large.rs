@@ -256,6 +256,22 @@ async fn a_failover_between_two_parts_discards_the_command_on_every_replica() {
 }
 
 #[tokio::test]
+async fn no_lsn_inside_a_command_is_handed_out() {
+    let group = Group::new(1);
+    let node = open(config(&group, 0).with_max_command_bytes(LIMIT)).await;
+    node.write(SMALL).await.unwrap();
+    commit_first_parts(&node).await;
+
+    let last = *node.log_range().await.unwrap().end();
+    assert!(replica(&node).status().applied.since(last) > 2 * PART_BYTES as u64);
+    assert_eq!(node.changed(Lsn::ZERO).await, Ok(last));
+    assert!(is_pending(pin!(node.changed(last))).await);
+
+    let (end, ..) = node.write(SMALL).await.unwrap();
+    assert_eq!(node.subscribe(last).recv().await, Ok((Lsn(end), SMALL)));
+}
+
+#[tokio::test]
 async fn a_feed_that_starts_inside_a_command_delivers_it_unless_its_start_is_recycled() {
     let group = Group::new(1);
     let mut config = config(&group, 0).with_max_command_bytes(LIMIT);
@@ -269,7 +285,7 @@ async fn a_feed_that_starts_inside_a_command_delivers_it_unless_its_start_is_rec
     let (end, ..) = node.write(large.clone()).await.unwrap();
     node.write(SMALL).await.unwrap();
 
-    // `changed` may return the boundary between two blocks with its parts.
+    // The applied LSN of the status may be the boundary between two blocks with its parts.
     let inside = replica(&node).block_start_before(Lsn(end - 1));
     assert!(node.subscribe(inside).recv().await.unwrap() == (Lsn(end), large));
 
