@@ -205,6 +205,8 @@ counters! {
     stopped_hosts [Cluster] "a host is stopped normally and started again under load";
     short_outages [Cluster] "a short outage that no operator follows";
     held_primaries [Cluster] "a primary that its old store holds for good, beside a sound mirror";
+    state_comparisons [Cluster] "the coordinator compares the states of a shard";
+    differing_mirrors [Cluster] "a mirror whose state has gone wrong, while its primary fails";
     confirmed_verdicts [Cluster] "a write to a shard that is called healthy";
     operation_kills [Cluster] "the coordinator is killed during a step of an operation";
     cancelled_operations [Cluster] "an operation is cancelled";

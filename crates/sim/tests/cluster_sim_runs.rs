@@ -138,6 +138,7 @@ fn a_mirror_whose_state_goes_wrong_is_found_never_promoted_and_rebuilt() {
     for plan in (0..).map(ClusterPlan::swarm).filter(ClusterPlan::compares_states).take(2) {
         let outcome = run_cluster(plan);
         assert_eq!(outcome.violation, None, "seed {}", outcome.seed);
+        assert_eq!(outcome.stats.differing_mirrors, 1, "seed {}", outcome.seed);
     }
 }
 

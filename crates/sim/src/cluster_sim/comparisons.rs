@@ -32,6 +32,7 @@ impl ClusterSim {
         if request == FingerprintRequest::Begin
             && let Some((_, end)) = self.append_probe(node)
         {
+            self.stats.state_comparisons += 1;
             self.control.marks.insert(shard, end);
             mark = Some(end);
         }
@@ -76,6 +77,7 @@ impl ClusterSim {
         if !self.await_mismatch(mirror) {
             return self.record_violation(format!("the wrong state of n{mirror} is not found"));
         }
+        self.stats.differing_mirrors += 1;
 
         if self.faults.chance_per_mille(500)
             && let Some(coordinator) = self.serving_coordinator()
