@@ -7,6 +7,7 @@ use outrigger_input::decoded;
 use outrigger_kv::internals::{is_header_line, parse_export_line};
 use outrigger_kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
+use super::format::has_quoted_field;
 use super::rows::{Row, RowReader};
 
 /// An escape of JSON has at most six bytes.
@@ -17,6 +18,7 @@ pub(super) struct ExportRows {
     /// The last line that was read, with its end, and its number.
     line: Vec<u8>,
     number: usize,
+    refuses_quotes: bool,
 }
 
 impl ExportRows {
@@ -25,7 +27,14 @@ impl ExportRows {
             file: BufReader::with_capacity(64 << 10, Box::new(decoded(file))),
             line: Vec::new(),
             number: 0,
+            refuses_quotes: false,
         }
+    }
+
+    /// For a file that is not known to be an export: stops at a line that a spreadsheet may have
+    /// quoted.
+    pub(super) fn refusing_quotes(self) -> Self {
+        Self { refuses_quotes: true, ..self }
     }
 
     /// Returns the first line that is not empty, if there is one.
@@ -108,6 +117,13 @@ impl RowReader for ExportRows {
         if !self.advance()? {
             return Ok(None);
         }
-        self.parse().map(Some).map_err(|cause| self.error(cause))
+        let row = self.parse().map_err(|cause| self.error(cause))?;
+
+        if self.refuses_quotes && has_quoted_field(self.text()) {
+            let cause = "has a field in quotes, as in a table from a spreadsheet; save such a table \
+                         as CSV, or pass --export if the quotes belong to the row";
+            return Err(Error { can_continue: false, ..self.error(cause) });
+        }
+        Ok(Some(row))
     }
 }

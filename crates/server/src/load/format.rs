@@ -16,6 +16,8 @@ const DEFAULT_KEY: &str = "key";
 pub(crate) enum Format {
     /// The lines that `kv scan`, `backup export` and `store dump` print.
     Export,
+    /// A file that begins like an export. A later line may still show that it could be a table.
+    ApparentExport,
     /// A CSV file, whose column `key` holds the key.
     Csv { key: String },
 }
@@ -32,7 +34,9 @@ impl Format {
         }
 
         // Without a tab, the line is in JSON, whose quotes no header can have.
-        let Some((key, value)) = first_line.split_once('\t') else { return Some(Self::Export) };
+        let Some((key, value)) = first_line.split_once('\t') else {
+            return Some(Self::ApparentExport);
+        };
 
         let extension = Path::new(name).extension().unwrap_or_default();
         let may_be_csv = if extension.eq_ignore_ascii_case("csv") {
@@ -43,8 +47,20 @@ impl Format {
             let is_padding = key.trim().is_empty() || value.trim().is_empty();
             is_padding || has_several_columns(first_line.as_bytes())
         };
-        (!may_be_csv).then_some(Self::Export)
+        (!may_be_csv).then_some(Self::ApparentExport)
     }
+}
+
+/// Returns whether a line with a tab has a field in quotes, as a spreadsheet writes it. In an export,
+/// those quotes would be part of the key or the value.
+pub(super) fn has_quoted_field(line: &[u8]) -> bool {
+    let is_quoted = |field: &[u8]| {
+        let [b'"', inner @ .., b'"'] = field else { return false };
+        // Quotes within the field come in pairs.
+        let mut runs = inner.chunk_by(u8::eq);
+        runs.all(|run| !run.starts_with(b"\"") || run.len().is_multiple_of(2))
+    };
+    line.split(|byte| *byte == b'\t').any(is_quoted)
 }
 
 fn has_several_columns(header: impl Read) -> bool {
@@ -59,13 +75,17 @@ mod tests {
     fn a_first_line_that_fits_only_one_format_decides() {
         for name in ["rows", "rows.txt", "rows.tsv"] {
             for line in ["a\t1", "a\tone, two", "a\t{\"id\":\"a\",\"city\":\"York\"}"] {
-                assert_eq!(Format::recognize(name, line), Some(Format::Export), "{name} {line}");
+                assert_eq!(
+                    Format::recognize(name, line),
+                    Some(Format::ApparentExport),
+                    "{name} {line}"
+                );
             }
         }
 
         for name in ["rows", "rows.csv", "rows.tsv"] {
             let json = r#"{"key":"a","value":""}"#;
-            assert_eq!(Format::recognize(name, json), Some(Format::Export));
+            assert_eq!(Format::recognize(name, json), Some(Format::ApparentExport));
             assert_eq!(Format::recognize(name, "key,city"), Some(Format::csv("key")));
         }
     }
@@ -76,7 +96,7 @@ mod tests {
             for name in ["rows", "rows.txt", "rows.csv"] {
                 assert_eq!(Format::recognize(name, line), None, "{name} {line:?}");
             }
-            assert_eq!(Format::recognize("rows.tsv", line), Some(Format::Export));
+            assert_eq!(Format::recognize("rows.tsv", line), Some(Format::ApparentExport));
         }
     }
 

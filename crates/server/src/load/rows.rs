@@ -177,6 +177,7 @@ impl Input {
                 Box::new(CsvRows::new(file, key).map_err(|error| self.error(error))?)
             }
             Format::Export => Box::new(ExportRows::new(file)),
+            Format::ApparentExport => Box::new(ExportRows::new(file).refusing_quotes()),
         })
     }
 
@@ -302,6 +303,20 @@ mod tests {
         let input = Input::embedded("rows.csv", text, Some(Format::Export)).unwrap();
         let first = input.rows().unwrap().next().unwrap().unwrap();
         assert_eq!(first, Row { key: "id,city".into(), value: Bytes::new() });
+    }
+
+    #[test]
+    fn quotes_that_a_spreadsheet_may_have_added_are_stored_only_on_request() {
+        for text in ["a\t1\n\"b\"\t2\n", "a\t1\nb\t\"{\"\"x\"\":1}\"\n"] {
+            let error = open_with(text.as_bytes(), None, OnMalformed::Skip).unwrap_err();
+            assert!(error.to_string().contains("line 2: has a field in quotes"), "{error}");
+
+            let input = Input::embedded("rows", text, Some(Format::Export)).unwrap();
+            let last = input.rows().unwrap().last().unwrap().unwrap();
+            assert!(text.ends_with(&format!("{}\n", to_export_line(&last.key, &last.value))));
+        }
+
+        assert_eq!(open(b"a\t1\nb\t\"x\" or \"y\"\nc\t\"\n", None).unwrap().rows, 3);
     }
 
     #[test]
