@@ -111,27 +111,27 @@ async fn every_replica_backup_and_feed_skips_the_same_command() {
 }
 
 #[tokio::test]
-async fn a_command_that_fails_only_after_all_nodes_have_crashed_may_have_been_acknowledged() {
-    let group = Group::new(3);
-    let nodes = <[_; 3]>::from(tokio::join!(open(&group, 0), open(&group, 1), open(&group, 2)));
-    assert_eq!(nodes[0].write(add("a")).await, Ok(1));
+async fn a_command_that_fails_only_after_a_crash_may_have_been_acknowledged() {
+    let group = Group::new(1);
+    let node = open(&group, 0).await;
+    assert_eq!(node.write(add("a")).await, Ok(1));
+    node.create_restore_point("before").await.unwrap();
+    node.take_snapshot().await.unwrap();
 
-    // The command overflows only in a replay, which lacks this change.
-    for node in &nodes {
-        node.read(ReadLevel::Linearizable, |_| ()).await.unwrap();
-        node.take_snapshot().await.unwrap();
-        node.shared.running().unwrap().store.tamper(|state| state.0.clear());
+    // This command overflows only in a replay, which lacks the change behind the log's back.
+    node.shared.running().unwrap().store.tamper(|state| state.0.clear());
+    assert_eq!(node.write(("a".to_owned(), u64::MAX)).await, Ok(u64::MAX));
+
+    // A node that fails saves no snapshot, just as if it had crashed.
+    tokio::select! {
+        result = node.write(add("a")) => assert!(result.is_err()),
+        _ = node.failed() => {}
     }
-    assert_eq!(nodes[0].write(("a".to_owned(), u64::MAX)).await, Ok(u64::MAX));
-    drop(nodes);
 
-    let reopen = async |index| {
-        let open = async || Node::<Counters>::open(config(&group, index)).await;
-        eventually_async("the directory is free", open).await
-    };
-    let mut nodes = <[_; 3]>::from(tokio::join!(reopen(0), reopen(1), reopen(2)));
-    let state = supervise(&group, &mut nodes).await;
-    assert_eq!(state.may_have_applied(state.skippable_command().unwrap()), group.peers);
+    let state = supervise(&group, &mut [node]).await;
+    let command = state.skippable_command().unwrap();
+    assert_eq!(command.contents, r#"["a", 18446744073709551615]"#);
+    assert_eq!(state.may_have_applied(command), group.peers);
 }
 
 #[tokio::test]
