@@ -6,7 +6,7 @@ use std::io::Read;
 use bytes::Bytes;
 use outrigger_net::Message;
 use outrigger_net::internals::{Outbox, Side, TransportConfig, run_tcp_connection};
-use outrigger_testkit::eventually;
+use outrigger_testkit::{TIMEOUT, eventually};
 use outrigger_wal::Lsn;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -16,8 +16,9 @@ use crate::samples;
 fn spawn(stream: TcpStream, side: Side) -> Events {
     let (on_event, events) = events();
     tokio::spawn(async move {
-        run_tcp_connection(stream, "peer".into(), side, &TransportConfig::default(), &on_event)
-            .await;
+        // A side that only sends hears nothing, however long the test takes.
+        let settings = TransportConfig::default().with_idle_timeout(TIMEOUT);
+        run_tcp_connection(stream, "peer".into(), side, &settings, &on_event).await;
     });
     events
 }

@@ -28,7 +28,8 @@ fn instance(id: InstanceId) -> String {
 }
 
 fn settings(credentials: Credentials) -> TransportConfig {
-    TransportConfig::default().with_tls(Some(Tls::new(credentials).unwrap()))
+    let patient = TransportConfig::default().with_idle_timeout(outrigger_testkit::TIMEOUT);
+    patient.with_tls(Some(Tls::new(credentials).unwrap()))
 }
 
 async fn listen(settings: &TransportConfig) -> (Listener, Events) {
