@@ -331,8 +331,9 @@ async fn a_mirror_that_applies_too_little_holds_writes_back_only_if_they_need_it
         () = &mut writes => panic!("the writes did not wait for the mirror"),
         () = held_back => {}
     }
-    let members = first.members().await;
-    assert!(members[0].trouble.is_some(), "{members:?}");
+    // On a busy machine, a member may not report in time.
+    let is_reported = async || first.members().await[0].trouble.is_some();
+    eventually_async("the primary reports its trouble", is_reported).await;
     drop(second_hangs);
     writes.await;
 }

@@ -143,6 +143,9 @@ fn bootstrap_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig
 
     // With a witness, the replica that takes over goes on alone.
     config.min_in_sync = (peers.len() > 2).then_some(1);
+    // The first write also waits for the bootstrap, which a busy machine can stretch beyond the
+    // default.
+    config.write_timeout = Duration::from_secs(30);
     config.with_init_unless_member().with_replicas(2).with_takeover(Duration::from_secs(2))
 }
 
