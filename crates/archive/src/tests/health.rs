@@ -276,6 +276,9 @@ fn a_closed_log_is_complete_only_while_the_archive_restores_its_end() {
 fn a_shard_that_is_removed_during_a_stop_does_not_begin_again_unnoticed() {
     let mut site = Site::new();
     site.archive.try_create_point(super::CLUSTER, &site.point("kept")).unwrap();
+
+    // An uploader of 0.2 does not list its shard, so only a check does.
+    site.archive.change_health(|health| health.shards.clear()).unwrap();
     let mut restart_without_shard = |at| {
         site.bucket.delete(site.bucket.names("shards/0/")).unwrap();
         site = site.copy();
