@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod build_id;
 mod engine;
 mod error;
 mod feed;

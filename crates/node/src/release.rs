@@ -18,8 +18,8 @@ use outrigger_replica::internals::layout::{RELEASE, RELEASE_NEW};
 use outrigger_wal::internals::disk::{create_private, replace};
 use serde::{Deserialize, Serialize};
 
+use crate::build_id::BuildId;
 use crate::error::{Error, ErrorKind};
-use crate::group::replica::build_id::BuildId;
 
 /// The request for the release, which every process answers.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

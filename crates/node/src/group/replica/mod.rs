@@ -1,6 +1,5 @@
 //! The replica of a node, from its creation until it is closed or rebuilt.
 
-pub(crate) mod build_id;
 pub(super) mod lifecycle;
 pub(super) mod member;
 mod migrations;
