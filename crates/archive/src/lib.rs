@@ -54,7 +54,6 @@ mod snapshot;
 #[expect(missing_docs, reason = "internal")]
 mod source;
 #[expect(missing_docs, reason = "internal")]
-mod tail;
 mod target;
 #[cfg(test)]
 #[cfg(feature = "directory")]
@@ -85,13 +84,13 @@ pub mod internals {
     };
     pub use crate::health::Health;
     pub use crate::inventory::{Inventory, Plan, ShardPlan, ShardSummary};
+    pub use crate::inventory::{Reconcile, Reconciled, Tail};
     pub use crate::maintenance::Maintenance;
     pub use crate::objects::{Condition, Listed, Objects, Version};
     pub use crate::options::ArchiveOptions;
     pub use crate::replica_source::confirmed_position;
     pub use crate::skipped::SkippedCommands;
     pub use crate::source::{Source, View};
-    pub use crate::tail::{Reconcile, Reconciled, Tail};
     pub use crate::timeline::Position;
     pub use crate::uploader::Uploader;
     pub use crate::url::ArchiveUrl;

@@ -44,11 +44,10 @@ pub use scan::Scan;
 #[doc(hidden)]
 pub mod internals {
     pub use crate::application::{open_application, open_store, start_router, store_opener};
-    pub use crate::buckets::{
-        BucketMove, Buckets, MapVersion, MoveStep, is_client_write, reconcile,
-    };
+    pub use crate::buckets::{BucketMove, Buckets, MapVersion, MoveStep};
     pub use crate::export::{is_header_line, parse_export_line, row_to_json, to_export_line};
     pub use crate::lsm::{LsmOptions, LsmStore};
+    pub use crate::migration::{is_client_write, reconcile};
     pub use crate::protocol::{Answer, MAX_ROWS, ReplicaJoin, Request, Status};
     pub use crate::store::{
         ClientId, FOLLOW_MARKS, MemoryStore, MoveToken, Op, OwnershipChange, Rows, SessionLimits,

@@ -10,124 +10,27 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use outrigger_archive::ArchiveError;
-use outrigger_archive::internals::{Layout, Reconciled, RowMap, Tail};
-use outrigger_cluster::internals::PartitionMap;
 use outrigger_wal::{Lsn, ShardId};
 
-use super::{Bucket, BucketMove, Buckets, MapVersion, MoveState};
-use crate::store::{Op, OwnershipChange, Write};
+use super::{Bucket, BucketMove, Buckets, BucketsError, MapVersion, MoveState};
 
 /// A step of a move that the map does not know of.
-struct Step {
-    shard: i32,
+pub(crate) struct Step {
+    pub(crate) shard: i32,
     /// The start of the block that has it.
-    block: Lsn,
-    bucket: Bucket,
+    pub(crate) block: Lsn,
+    pub(crate) bucket: Bucket,
     /// The version of the map under which the shard has acquired or released the bucket.
-    version: MapVersion,
-    kind: StepKind,
+    pub(crate) version: MapVersion,
+    pub(crate) kind: StepKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum StepKind {
+pub(crate) enum StepKind {
     Acquire,
     Release,
     /// The first deletion of a row after a release.
     Delete,
-}
-
-/// Returns the map that results from the map of `layout` and the tails after it.
-///
-/// # Errors
-/// The archive cannot be read, or is not that of a key-value store.
-pub fn reconcile(layout: &Layout, tails: &[Tail<'_>]) -> Result<Reconciled, ArchiveError> {
-    let archived = PartitionMap::of_layout(layout).ok_or_else(|| unreadable("there is no map"))?;
-    let mut map = Buckets::from_partition_map(&archived).map_err(unreadable)?;
-
-    let mut steps = Vec::new();
-    let mut epoch = 0;
-    for tail in tails {
-        epoch = epoch.max(read_steps(tail, &map, &mut steps)?);
-    }
-
-    // A shard that stops early may in turn lack the acquisition of another shard's rows.
-    let mut stops = BTreeMap::new();
-    while let Some(step) = steps.iter().find(loses_rows(&map, &steps)) {
-        let Step { shard, block, .. } = *step;
-        stops.insert(shard, block);
-        steps.retain(|step| step.shard != shard || step.block < block);
-    }
-
-    let mut result = archived;
-    if !steps.is_empty() {
-        map.take_logged_steps(&steps)?;
-        let moves = u32::try_from(map.moves().count()).unwrap_or(u32::MAX);
-        let planned = result.moves.map_or(moves, |progress| progress.planned.max(moves));
-        result = map.to_partition_map(planned);
-    }
-
-    let PartitionMap { version, shards, moves, value } = result;
-    Ok(Reconciled {
-        map: RowMap { version, moves, value: value.to_vec() },
-        epoch,
-        shards: shards.iter().map(|shard| shard.0).collect(),
-        stops,
-    })
-}
-
-/// Returns whether a record may be the write of a client. All others only move or mark rows.
-#[must_use]
-pub fn is_client_write(body: &Bytes) -> bool {
-    !matches!(
-        Write::decode(body).map(|write| write.op),
-        Ok(Op::Settle | Op::ChangeOwnership { .. } | Op::MoveRow { .. })
-    )
-}
-
-/// Adds the steps of a tail, and returns the newest epoch of its tokens.
-fn read_steps(tail: &Tail<'_>, map: &Buckets, steps: &mut Vec<Step>) -> Result<u64, ArchiveError> {
-    let shard = tail.shard;
-    let mut released = BTreeMap::new();
-    let mut epoch = 0;
-
-    tail.read(|block, record| {
-        let (number, map_version, kind) = match Write::decode(&record.body).map_err(unreadable)?.op
-        {
-            Op::ChangeOwnership { bucket, change: OwnershipChange::Acquire { map_version } } => {
-                (bucket, map_version, StepKind::Acquire)
-            }
-            Op::ChangeOwnership {
-                bucket,
-                change: OwnershipChange::Release { map_version, token },
-            } => {
-                epoch = epoch.max(token.epoch);
-                let latest = released.entry(bucket).or_default();
-                *latest = map_version.max(*latest);
-                (bucket, map_version, StepKind::Release)
-            }
-            Op::ChangeOwnership { change: OwnershipChange::Receive { token }, .. } => {
-                epoch = epoch.max(token.epoch);
-                return Ok(());
-            }
-            Op::MoveRow { key, value: None, .. } => {
-                let bucket = map.count().bucket_of(&key).number();
-                let Some(map_version) = released.remove(&bucket) else { return Ok(()) };
-                (bucket, map_version, StepKind::Delete)
-            }
-            _ => return Ok(()),
-        };
-
-        let bucket = Bucket::new(number).filter(|bucket| bucket.count() == map.count());
-        let bucket = bucket.ok_or_else(|| unreadable("a record names an unknown bucket"))?;
-        let version = MapVersion(map_version);
-        if version > map.assignment(bucket).since {
-            steps.push(Step { shard, block, bucket, version, kind });
-        }
-        Ok(())
-    })?;
-    Ok(epoch)
 }
 
 /// Returns the latest acquisition of each bucket that has one.
@@ -141,7 +44,10 @@ fn acquisitions(steps: &[Step]) -> BTreeMap<Bucket, (MapVersion, i32)> {
 }
 
 /// Returns a test for the steps in which the last owner of a bucket deletes its rows.
-fn loses_rows<'a>(map: &'a Buckets, steps: &[Step]) -> impl Fn(&&Step) -> bool + use<'a> {
+pub(crate) fn loses_rows<'a>(
+    map: &'a Buckets,
+    steps: &[Step],
+) -> impl Fn(&&Step) -> bool + use<'a> {
     let acquired = acquisitions(steps);
     move |step| {
         let assignment = map.assignment(step.bucket);
@@ -153,7 +59,7 @@ fn loses_rows<'a>(map: &'a Buckets, steps: &[Step]) -> impl Fn(&&Step) -> bool +
 
 impl Buckets {
     /// Gives each bucket to its last owner, under a version that overrides all these steps.
-    fn take_logged_steps(&mut self, steps: &[Step]) -> Result<(), ArchiveError> {
+    pub(crate) fn take_logged_steps(&mut self, steps: &[Step]) -> Result<(), BucketsError> {
         let newest = steps.iter().map(|step| step.version).max().unwrap_or_default();
         self.raise_version(newest.next());
 
@@ -164,7 +70,7 @@ impl Buckets {
                 adopted.push(BucketMove { bucket, from, to: ShardId(shard) });
             }
         }
-        self.adopt(&adopted).map_err(unreadable)?;
+        self.adopt(&adopted)?;
 
         // An owner that has released a bucket acquires it again under this version. A recorded
         // handoff needs no such step, because the migration resumes it.
@@ -178,8 +84,4 @@ impl Buckets {
         }
         Ok(())
     }
-}
-
-fn unreadable(cause: impl std::fmt::Display) -> ArchiveError {
-    ArchiveError::NotRestorable(format!("the moves of rows in the archive cannot be read: {cause}"))
 }

@@ -9,7 +9,7 @@
 //!
 //! An expansion moves as few buckets as an even distribution allows.
 
-mod archived;
+pub(crate) mod archived;
 mod catalog;
 mod plan;
 #[cfg(test)]
@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{bounded_list, bucket_list};
 
-pub use self::archived::{is_client_write, reconcile};
 pub(crate) use crate::bucket_hash::{Bucket, BucketCount};
 
 /// Maximum number of past owners of a bucket.

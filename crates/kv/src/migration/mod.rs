@@ -43,6 +43,7 @@
 //! attempt that begins at step 7 asks the target first, and *refills* the buckets that it has lost.
 //! The target may have taken writes since, so only the keys that it lacks are copied.
 
+mod archived;
 mod handler;
 mod mover;
 mod ownership_check;
@@ -63,6 +64,7 @@ use crate::buckets::{Bucket, BucketMove, Buckets, BucketsError, MapVersion, Move
 use crate::encoding::{PROTOCOL, bounded_list, bucket_list, truncated};
 use crate::store::{MoveToken, Ownership, OwnershipChange};
 
+pub use archived::{is_client_write, reconcile};
 pub(crate) use handler::handle;
 pub(crate) use mover::Mover;
 

@@ -4,6 +4,8 @@
 //! A target that the archive does not cover is an error. The planner never silently substitutes
 //! another target.
 
+mod tail;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -11,6 +13,8 @@ use std::time::Duration;
 use outrigger_wal::{ClusterId, LogId};
 use serde::{Deserialize, Serialize};
 
+use self::tail::LatestPlan;
+pub use self::tail::{Reconcile, Reconciled, Tail};
 use crate::archive::{Archive, OUTDATED};
 use crate::clock::{intersection, merged};
 use crate::cluster_manifest::{self, ClusterManifest, Layout, Period, RestorePoint};
@@ -18,7 +22,6 @@ use crate::error::{ArchiveError, Result};
 use crate::manifest::{Manifest, not_archived};
 use crate::options::ArchiveOptions;
 use crate::retention::expire;
-use crate::tail::{LatestPlan, Reconcile};
 use crate::target::{Target, Time};
 use crate::timeline::{Branch, Position, Snapshot, Window};
 

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_wal::{Lsn, Record};
 
+use super::{Inventory, Plan, ShardPlan};
 use crate::archive::Archive;
 use crate::cluster_manifest::{Layout, Period, RowMap};
 use crate::error::Result;
-use crate::inventory::{Inventory, Plan, ShardPlan};
 use crate::log_reader::records;
 use crate::manifest::Manifest;
 use crate::timeline::Position;
