@@ -270,7 +270,11 @@ fn commits_after_the_last_cut_of_an_expansion_are_restored_and_stop_a_promotion(
     old.ask("config --set expand_rate_bytes=0").ok();
     old.ask("restart --cluster four.toml -a").ok();
     wait_expanded(&old);
-    old.write(50);
+
+    // A load commits many rows together, so these are written one by one.
+    for _ in 0..10 {
+        old.write(1);
+    }
     old.ask("stop -a").ok();
 
     // The archive now looks as if no later cut had been recorded.
@@ -278,7 +282,7 @@ fn commits_after_the_last_cut_of_an_expansion_are_restored_and_stop_a_promotion(
     old.assert_rows_of("backup export --from file:///backups/prod");
 
     second.ask("start --cluster four.toml").ok();
-    second.expect_refusal("backup promote -a", "leaves out 50 archived commits");
+    second.expect_refusal("backup promote -a", "leaves out 10 archived commits");
     drop(second);
 
     let mut new = site(&shared, 4, 4, "");
