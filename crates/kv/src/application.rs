@@ -10,10 +10,10 @@ use outrigger_node::internals::OpenStore;
 use outrigger_replica::{StateStore, StoreError};
 use tokio::sync::watch;
 
-use crate::buckets::is_client_write;
 use crate::lsm::follow_marks::LsmMarks;
 use crate::lsm::{LsmOptions, LsmStore};
 use crate::migration::Mover;
+use crate::migration::is_client_write;
 use crate::router::{Router, RouterOptions, RouterRequests};
 use crate::routes::RouteReceiver;
 use crate::service::Service;
