@@ -300,7 +300,7 @@ fn an_archive_that_has_vanished_is_not_begun_again_when_no_instance_remembers_it
     let (shared, mut cluster) = source(2, ARCHIVED);
     wait_archived(&cluster);
     cluster.ask("stop -a").ok();
-    cluster.shell("rm -r /backups/prod && find /data -name archive-settings -delete").ok();
+    cluster.shell("rm -r /backups/prod && find data -name archive-settings -delete").ok();
 
     cluster.ask("start --cluster cluster.toml").ok();
     cluster.write(20);
