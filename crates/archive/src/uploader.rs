@@ -322,7 +322,11 @@ impl Uploader {
         let identity = source.identity();
         self.archive.check_owner(identity.cluster)?;
         if self.archive.health()?.shards.contains(&identity.shard.0) {
-            return Err(ArchiveError::Vanished);
+            // ORDER: a shard is listed after its manifest is written, and the primary may have done
+            // both since this round found none.
+            let name = Manifest::name(identity.shard.0);
+            let found: Option<Manifest> = self.archive.read_manifest(&name)?;
+            return if found.is_some() { Ok(true) } else { Err(ArchiveError::Vanished) };
         }
         self.is_listed = false;
 
