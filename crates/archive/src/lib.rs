@@ -53,7 +53,6 @@ mod skipped;
 mod snapshot;
 #[expect(missing_docs, reason = "internal")]
 mod source;
-#[expect(missing_docs, reason = "internal")]
 mod target;
 #[cfg(test)]
 #[cfg(feature = "directory")]
@@ -83,8 +82,9 @@ pub mod internals {
         FollowMark, FollowMode, FollowStatus, Follower, MarkCodec, StoredMarks,
     };
     pub use crate::health::Health;
-    pub use crate::inventory::{Inventory, Plan, ShardPlan, ShardSummary};
-    pub use crate::inventory::{Reconcile, Reconciled, Tail};
+    pub use crate::inventory::{
+        Inventory, Plan, Reconcile, Reconciled, ShardPlan, ShardSummary, Tail,
+    };
     pub use crate::maintenance::Maintenance;
     pub use crate::objects::{Condition, Listed, Objects, Version};
     pub use crate::options::ArchiveOptions;
