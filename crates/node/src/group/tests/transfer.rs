@@ -85,8 +85,25 @@ async fn a_primary_on_a_small_volume_gives_its_state_to_another_node() {
 
 /// A state whose first copy for another node hangs. Its command chooses an entry in [`HANGS`], where
 /// each test has its own.
-#[derive(Clone, Default, Deserialize)]
-struct HangsOnce(Option<usize>);
+#[derive(Default, Deserialize)]
+#[serde(from = "Option<usize>")]
+struct HangsOnce {
+    test: Option<usize>,
+    /// The live state is hashed while commands wait, so it must not hang.
+    is_copy: bool,
+}
+
+impl From<Option<usize>> for HangsOnce {
+    fn from(test: Option<usize>) -> Self {
+        Self { test, is_copy: false }
+    }
+}
+
+impl Clone for HangsOnce {
+    fn clone(&self) -> Self {
+        Self { test: self.test, is_copy: true }
+    }
+}
 
 struct Hang {
     /// The copy hangs until the sender of this channel is dropped.
@@ -124,10 +141,10 @@ impl Hang {
 
 impl Serialize for HangsOnce {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if let Some(test) = self.0 {
+        if let Some(test) = self.test.filter(|_| self.is_copy) {
             HANGS[test].hang_if_asked();
         }
-        serializer.serialize_newtype_struct("HangsOnce", &self.0)
+        self.test.serialize(serializer)
     }
 }
 
@@ -136,7 +153,7 @@ impl StateMachine for HangsOnce {
     type Reply = ();
 
     fn apply(&mut self, test: usize) {
-        self.0 = Some(test);
+        self.test = Some(test);
     }
 }
 
