@@ -238,6 +238,10 @@ impl Inventory {
     #[must_use]
     pub fn awaits_first_cut(&self) -> bool {
         let Some(period) = self.cluster.periods.last() else { return false };
+        if self.missing_shards().next().is_some() {
+            return true;
+        }
+
         self.present_shards().any(|manifest| {
             let end = manifest.current.end();
             period.is_ahead_of(manifest.shard, end, &manifest.generations_of(end))

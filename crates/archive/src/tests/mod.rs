@@ -451,7 +451,12 @@ fn a_new_layout_awaits_the_upload_of_its_first_cut() {
     assert!(site.inventory().awaits_first_cut());
 
     site.round(1020).unwrap();
-    assert!(!site.inventory().awaits_first_cut());
+    let mut inventory = site.inventory();
+    assert!(!inventory.awaits_first_cut());
+
+    // A shard that cannot reach the archive has no manifest at all.
+    inventory.shards.remove(&0).unwrap();
+    assert!(inventory.awaits_first_cut());
 }
 
 #[test]
