@@ -255,10 +255,16 @@ impl GroupState {
             other => return outcome(&primary, other).map(|()| (Lsn::ZERO, self.clone())),
         };
 
-        let is_done = |state: &Self| {
-            let mut replicas = state.replica_reports().filter_map(|(_, node)| node);
-            replicas.all(|node| node.compared_at >= Some(at.0) || !node.readiness.is_ready())
+        let has_result = |node: &NodeReport| {
+            if node.compared_at < Some(at.0) {
+                return !node.readiness.is_ready();
+            }
+
+            // A primary may have switched over and back to be compared, which is no fault to report.
+            !matches!(node.readiness, Readiness::NoPrimary | Readiness::CatchingUp)
         };
+        let is_done =
+            |state: &Self| state.replica_reports().filter_map(|(_, node)| node).all(has_result);
         Ok((at, self.wait_until("the comparison", limit, is_done).await?))
     }
 

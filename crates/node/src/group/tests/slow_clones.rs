@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::state::{open_all, without_failover};
 use super::{Group, wait_for_status};
+use crate::Readiness;
 use crate::group::admin::group_state::GroupState;
 use crate::group::{Node, NodeRole};
 use crate::state_machine::{MachineStore, StateMachine};
@@ -139,6 +140,7 @@ async fn a_primary_is_compared_as_a_mirror_and_returns_while_no_write_fails() {
         let state = GroupState::read(&group.peers, None).await.unwrap();
         let (at, state) = state.compare(LIMIT).await.unwrap();
         assert_eq!(Vec::from_iter(state.unconfirmed_replicas(at)), []);
+        assert!(state.reports().all(|node| node.readiness != Readiness::CatchingUp));
     })
     .await;
 
