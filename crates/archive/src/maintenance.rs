@@ -10,6 +10,7 @@ use outrigger_wal::Lsn;
 
 use crate::archive::{Archive, ObjectRef, Rule, name_hash};
 use crate::error::{ArchiveError, Result};
+use crate::inventory::Inventory;
 use crate::manifest::Manifest;
 use crate::objects::Listed;
 use crate::options::ArchiveOptions;
@@ -76,12 +77,13 @@ impl Maintenance {
         // ORDER: deletion comes first, because a full store accepts neither a snapshot nor the log
         // that a pending snapshot is waiting for.
         if self.is_sweep_due(&manifest, now) {
+            let last_cut = self.read_last_cut(manifest.shard)?;
             if !self.archive.enforces(Rule::FloorBeforeDeletion) {
-                self.raise_floor(&mut manifest, now);
+                self.raise_floor(&mut manifest, now, last_cut);
                 self.delete_garbage(&manifest)?;
             }
             self.has_garbage = true;
-            let raise_floor = |latest: &mut Manifest| self.raise_floor(latest, now);
+            let raise_floor = |latest: &mut Manifest| self.raise_floor(latest, now, last_cut);
             manifest = self.archive.with_reserve(|| {
                 self.archive.change_as(manifest.cluster, manifest.shard, raise_floor)
             })?;
@@ -208,12 +210,22 @@ impl Maintenance {
             return false;
         }
         let mut kept = manifest.clone();
-        expire(&mut kept, &self.options, now);
+        expire(&mut kept, &self.options, now, None);
         kept != *manifest || pause >= self.options.keep
     }
 
-    fn raise_floor(&self, manifest: &mut Manifest, now: Time) {
-        expire(manifest, &self.options, now);
+    /// The cut only advances, so it may be outdated by the time of the deletion.
+    fn read_last_cut(&self, shard: i32) -> Result<Option<Position>> {
+        // An inventory reads the manifest of every shard, which most sweeps can do without.
+        let periods = self.archive.cluster_manifest()?.periods;
+        if periods.iter().all(|period| period.is_open) {
+            return Ok(None);
+        }
+        Ok(Inventory::read(&self.archive)?.last_cut().remove(&shard))
+    }
+
+    fn raise_floor(&self, manifest: &mut Manifest, now: Time, last_cut: Option<Position>) {
+        expire(manifest, &self.options, now, last_cut);
         manifest.raise_series();
         manifest.swept = manifest.uptime.elapsed;
     }

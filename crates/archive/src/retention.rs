@@ -1,18 +1,28 @@
 //! Retention policy: removes expired snapshots and log ranges from a manifest, without doing any
 //! I/O.
 //!
-//! Every point in time within `keep` stays restorable, as do the newest snapshots and all restore
-//! points. Data expires only when it is old by both the wall clock and the recorded uptime, so a
-//! clock that jumps ahead cannot cause a deletion.
+//! Every point in time within `keep` stays restorable, as do the newest snapshots, all restore
+//! points and the latest state of the cluster. Data expires only when it is old by both the wall
+//! clock and the recorded uptime, so a clock that jumps ahead cannot cause a deletion.
 
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
 use crate::target::Time;
 use crate::timeline::{Position, Timeline};
 
-/// Removes what has expired.
-pub(crate) fn expire(manifest: &mut Manifest, options: &ArchiveOptions, now: Time) {
+/// Removes what has expired, but keeps every state from `last_cut` on.
+///
+/// See [`Inventory::last_cut`](crate::inventory::Inventory::last_cut).
+pub(crate) fn expire(
+    manifest: &mut Manifest,
+    options: &ArchiveOptions,
+    now: Time,
+    last_cut: Option<Position>,
+) {
     let mut expired = count_expired(manifest, options, now);
+    if let Some(unneeded) = last_cut.and_then(|cut| count_before(manifest, cut)) {
+        expired = expired.min(unneeded);
+    }
     let pins: Vec<_> = manifest.pins.iter().map(|pin| pin.position).collect();
 
     for timeline in manifest.timelines_mut() {
@@ -40,6 +50,21 @@ fn count_expired(manifest: &Manifest, options: &ArchiveOptions, now: Time) -> us
     let by_count = snapshots.len().saturating_sub(options.keep_snapshots);
 
     by_age.unwrap_or(0).min(by_count)
+}
+
+/// Returns how many of the oldest snapshots no state from `position` on needs, or `None` if that
+/// position is not archived.
+fn count_before(manifest: &Manifest, position: Position) -> Option<usize> {
+    let mut earlier = 0;
+    for timeline in manifest.timelines() {
+        let snapshots = &timeline.snapshots;
+        if timeline.contains(position) {
+            let base = snapshots.iter().rposition(|snapshot| snapshot.at <= position.lsn);
+            return Some(earlier + base.unwrap_or(0));
+        }
+        earlier += snapshots.len();
+    }
+    None
 }
 
 /// Removes the `count` oldest snapshots and their log, except what restore points need.

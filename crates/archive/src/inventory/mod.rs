@@ -260,9 +260,21 @@ impl Inventory {
         self.reconcile = Some(reconcile);
     }
 
-    /// Limits all plans to one shard, so that the loss of others does not matter.
-    pub fn retain_shard(&mut self, shard: i32) {
+    /// Limits all plans to one shard, so that the loss of others does not matter. The latest state
+    /// is then the end of its log, which may be after moves that the plan's layout does not show.
+    ///
+    /// # Errors
+    /// The shard's manifest cannot be read.
+    pub fn retain_shard(&mut self, shard: i32) -> Result<()> {
         self.only_shard = Some(shard);
+
+        // Rows may reach a new shard before any cut has a layout that lists it.
+        if self.is_expanding()
+            && !self.cluster.shards().contains(&shard)
+            && let Some(manifest) = self.archive.read_manifest(&Manifest::name(shard))?
+        {
+            self.shards.insert(shard, manifest);
+        }
 
         let ClusterManifest { periods, points, uncut_shards, .. } = &mut self.cluster;
         uncut_shards.retain(|other| *other == shard);
@@ -274,13 +286,15 @@ impl Inventory {
             layout.shards.retain(|other| *other == shard);
             cut.positions.retain(|other, _| *other == shard);
         }
+        Ok(())
     }
 
     /// Forgets what retention would delete at the time `now` under these options, so that a change
     /// of the options can be previewed. The archive does not change.
     pub fn apply_retention(&mut self, options: &ArchiveOptions, now: Time) {
-        for manifest in self.shards.values_mut() {
-            expire(manifest, options, now);
+        let last_cut = self.last_cut();
+        for (shard, manifest) in &mut self.shards {
+            expire(manifest, options, now, last_cut.get(shard).copied());
         }
     }
 
@@ -364,7 +378,9 @@ impl Inventory {
         // After corruption, the nearest state is an earlier moment, at which all shards stay.
         let is_newest_cut = self.plan_latest().as_ref() == Some(&plan);
         let LatestPlan { plan, cut_short } = match self.reconcile {
-            Some(reconcile) if plan.layout.is_key_value && is_newest_cut => {
+            Some(reconcile)
+                if plan.layout.is_key_value && is_newest_cut && self.only_shard.is_none() =>
+            {
                 self.add_tails(plan, reconcile)?
             }
             _ => LatestPlan { cut_short: self.cut_short_by(&plan), plan },
@@ -493,8 +509,12 @@ impl Inventory {
     }
 
     fn plan_latest(&self) -> Option<Plan> {
+        if let Some(shard) = self.only_shard {
+            return self.plan_end_of(shard);
+        }
+
         for period in self.cluster.periods.iter().rev() {
-            let Some((time, positions)) = self.latest(period) else {
+            let Some((time, positions)) = self.latest(&period.layout) else {
                 // An earlier period is used only while the later one has not been uploaded yet.
                 if self.is_recent(period) {
                     continue;
@@ -508,6 +528,14 @@ impl Inventory {
         }
 
         None
+    }
+
+    /// One shard need not agree with any other, so no cut limits it.
+    fn plan_end_of(&self, shard: i32) -> Option<Plan> {
+        let newest = self.cluster.periods.last()?;
+        let layout = Layout { shards: [shard].into(), ..newest.layout.clone() };
+        let (time, positions) = self.latest(&layout)?;
+        self.plan_positions(&layout, time, &positions)
     }
 
     /// As [`Self::plan`], but takes the newest earlier state if the archive lacks the target.
@@ -609,10 +637,10 @@ impl Inventory {
     }
 
     /// Returns the end of each shard, and the time up to which all are complete.
-    fn latest(&self, period: &Period) -> Option<(Time, BTreeMap<i32, Position>)> {
+    fn latest(&self, layout: &Layout) -> Option<(Time, BTreeMap<i32, Position>)> {
         let mut time = Time::MAX;
         let mut positions = BTreeMap::new();
-        for shard in &period.layout.shards {
+        for shard in &layout.shards {
             // A window that ends at a hole is not the latest state.
             let window = self.shards.get(shard)?.windows().next()?;
             if window.end != window.timeline.tip.lsn {

@@ -100,6 +100,23 @@ pub(crate) struct LatestPlan {
 }
 
 impl Inventory {
+    /// Returns the position at which each shard's tail begins, or nothing if no expansion limits the
+    /// latest state. A stall may last longer than the retention, which must keep the tails.
+    pub(crate) fn last_cut(&self) -> BTreeMap<i32, Position> {
+        let plan = self.plan_latest();
+        let period = match &plan {
+            Some(plan) => self.cluster.period(plan.layout.fingerprint()).ok(),
+            // A shard may only be waiting for the snapshot that replaces a corrupt one.
+            None => self.cluster.periods.last(),
+        };
+        let Some(period) = period.filter(|period| !period.is_open) else { return BTreeMap::new() };
+
+        let mut cut = period.last.positions.clone();
+        let planned = plan.iter().flat_map(|plan| &plan.shards);
+        cut.extend(planned.map(|planned| (planned.shard, planned.end)));
+        cut
+    }
+
     /// Continues a plan that ends with its period, as far as no row is lost.
     pub(crate) fn add_tails(&self, mut plan: Plan, reconcile: Reconcile) -> Result<LatestPlan> {
         let period = self.cluster.period(plan.layout.fingerprint())?;
@@ -127,12 +144,7 @@ impl Inventory {
             }
         }
 
-        let Reconciled { map, epoch, shards, mut stops } = reconcile(&plan.layout, &tails)?;
-
-        // The reader of one shard asks for the end of its log, whatever the others lack.
-        if self.only_shard.is_some() {
-            stops.clear();
-        }
+        let Reconciled { map, epoch, shards, stops } = reconcile(&plan.layout, &tails)?;
 
         // A new shard that has received no bucket has no commits either. It is restored only if a
         // higher one is, because the shards of a cluster are numbered without gaps.
@@ -160,7 +172,6 @@ impl Inventory {
                 shards.extend(newest.last.positions.keys());
             }
         }
-        shards.retain(|shard| self.only_shard.is_none_or(|only| only == *shard));
 
         let mut manifests = Vec::new();
         for shard in shards {

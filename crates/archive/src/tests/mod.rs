@@ -11,6 +11,7 @@ mod health;
 mod migration;
 mod site;
 mod snapshots;
+mod stalls;
 
 use std::collections::BTreeMap;
 
@@ -441,7 +442,7 @@ fn the_latest_state_never_lacks_a_shard_that_an_embedder_uses_without_a_cut() {
     assert!(inventory.unlisted_shards().eq([2]));
     assert_eq!(inventory.plan_nearest(&Target::Latest).unwrap().shards.len(), 2);
 
-    inventory.retain_shard(0);
+    inventory.retain_shard(0).unwrap();
     assert_eq!(inventory.plan(&Target::Latest).unwrap().shards.len(), 1);
 }
 

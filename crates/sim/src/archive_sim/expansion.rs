@@ -297,7 +297,7 @@ impl<'a> Expansion<'a> {
 
         for (shard, end) in archived.iter().take(OLD_SHARDS) {
             let mut inventory = self.inventory(false)?;
-            inventory.retain_shard(*shard);
+            inventory.retain_shard(*shard)?;
             let plan = inventory.plan(&Target::Latest)?;
             if !plan.shards.iter().map(|plan| plan.end.lsn).eq([*end]) {
                 return Err(format!("shard {shard} cannot be read to LSN {end}").into());

@@ -78,7 +78,7 @@ impl PastState {
             ));
         }
 
-        inventory.retain_shard(shard);
+        inventory.retain_shard(shard)?;
         Ok(inventory.plan(&self.to)?)
     }
 
@@ -121,6 +121,8 @@ impl PastState {
             None => reader.plan.layout.shards.clone(),
         };
 
+        let is_alone = reader.plan.shards.len() == 1;
+
         let mut lines = Lines::new();
         for shard in shards {
             let dir = scratch_dir()?;
@@ -128,8 +130,10 @@ impl PastState {
 
             for row in store.rows() {
                 let (key, value) = row.map_err(|error| Error::at(dir.path(), error))?;
-                // During an expansion, a second content may hold a copy.
-                if reader.owner(&key) != shard {
+                // During an expansion, a second content may hold a copy. A content that is read by
+                // itself may have acquired rows since the last recorded map.
+                let is_served = is_alone && store.bucket_ownership().may_read(&key).is_some();
+                if reader.owner(&key) != shard && !is_served {
                     continue;
                 }
 
