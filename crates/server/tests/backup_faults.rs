@@ -309,6 +309,14 @@ fn an_archive_that_has_vanished_is_not_begun_again_when_no_instance_remembers_it
 
     cluster.ask("backup configure --archive file:///backups/new -a").ok();
     wait_archived(&cluster);
+
+    cluster.ask("backup configure --off -a").ok();
+    let refusal = cluster.ask("backup configure --archive file:///backups/prod -a");
+    assert!(refusal.err.contains("has vanished"), "{}", refusal.err);
+    assert!(!shared.path().join("prod/cluster").exists());
+
+    cluster.ask("backup configure --archive file:///backups/new -a").ok();
+    wait_archived(&cluster);
     cluster.assert_rows_of("backup export");
 }
 

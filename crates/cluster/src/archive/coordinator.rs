@@ -46,9 +46,12 @@ const START_ROUNDS: u32 = 30;
 /// Time limit for the cut of a restore point, and again for its uploads.
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The entry among the catalog's settings that identifies the URL at which the cluster has created
-/// its archive; 0 if it has none. The name and the hash are a format.
-const URL_IN_USE: &str = "archive_url_in_use";
+/// Returns the entry among the catalog's settings which records that the cluster has created an
+/// archive at this location. It stays for good, because the URL may be configured again while its
+/// disk is unmounted. The name is a format.
+fn created_mark(location: &Location) -> String {
+    format!("archive_created.{:016x}", location.url_hash())
+}
 
 /// Submits a change to the catalog. It may be lost.
 type Submit = Arc<dyn Fn(Change) + Send + Sync>;
@@ -197,11 +200,6 @@ impl ClusterArchive {
             relay: RelayServer::default(),
             waiting_points: watch::Sender::default(),
         });
-
-        // A URL that is configured again after a pause counts as new.
-        if tasks.settings.location.is_none() {
-            tasks.record_url_in_use();
-        }
 
         let handle = tokio::spawn(Arc::clone(&tasks).run()).abort_handle();
         self.running = Some(Running { tasks, handle });
@@ -361,18 +359,17 @@ impl ArchiveTasks {
 
     /// Returns whether the catalog records that the archive of these settings has been created.
     pub(super) fn is_url_in_use(&self) -> bool {
-        self.catalog.read(|state| settings::mark(state, URL_IN_USE)) == self.url_hash()
+        let Some(location) = &self.settings.location else { return false };
+        self.catalog.read(|state| settings::mark(state, &created_mark(location))) != 0
     }
 
     /// Records that in the catalog, which outlasts the disks of all instances.
     pub(super) fn record_url_in_use(&self) {
-        if !self.is_url_in_use() {
-            (self.submit)(Change::Set { key: URL_IN_USE.to_owned(), value: self.url_hash() });
+        if let Some(location) = &self.settings.location
+            && !self.is_url_in_use()
+        {
+            (self.submit)(Change::Set { key: created_mark(location), value: 1 });
         }
-    }
-
-    fn url_hash(&self) -> u64 {
-        self.settings.location.as_ref().map_or(0, Location::url_hash)
     }
 
     /// Returns the handle for reads. The first call opens it, and may block.
