@@ -526,6 +526,18 @@ fn only_a_survivor_that_is_known_to_be_out_of_sync_needs_consent() {
 }
 
 #[test]
+fn a_mirror_that_differs_needs_consent_although_it_is_in_sync() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.rows = rows_with_members(&[2, 4]);
+    agents.rows.settings.insert(format!("state_mismatch.{:032x}", 4), 4096);
+
+    let plan = agents.refused_plan(without(&["h1"]));
+    assert!(plan.at_risk[&ShardId(0)].differs);
+    assert_eq!(plan.consent().unwrap(), "--accept-data-loss");
+    agents.recover_with(without(&["h1"]).with_accepts_data_loss(true)).unwrap();
+}
+
+#[test]
 fn a_replica_may_know_better_than_the_agents_that_it_is_out_of_sync() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.rows = rows_with_members(&[2, 4]);

@@ -314,6 +314,7 @@ fn describe_known_loss(shard: ShardId, risk: &ContentRisk) -> Option<String> {
     let mut text = match risk.survivor {
         Survivor::None => format!("content {shard} had no replica left, and began empty"),
         _ if risk.is_stale() => format!("content {shard} continued from an out-of-sync replica"),
+        _ if risk.differs => format!("content {shard} continued from a replica that differed"),
         _ => return None,
     };
     if let ArchiveLead::More { point } = risk.archive {

@@ -35,7 +35,7 @@ pub struct ForcedRecoveryOptions {
     /// The directory of the new coordinator, if its host had neither the coordinator nor the
     /// standby. By default it is named like the old one.
     pub data_dir: Option<String>,
-    /// Whether a content may continue from a replica that is known to be out of sync.
+    /// Whether a content may continue from a replica that is known to be out of sync, or to differ.
     pub accepts_data_loss: bool,
     /// The contents that may begin empty, if they have no replica left.
     pub may_begin_empty: BTreeSet<ShardId>,
@@ -54,7 +54,7 @@ impl ForcedRecoveryOptions {
 
     /// Returns whether the administrator has accepted every known loss of this plan.
     pub(super) fn allow_losses_of(&self, plan: &ForcedRecoveryPlan) -> bool {
-        let allows_stale_contents = self.accepts_data_loss || !plan.has_stale_content();
+        let allows_stale_contents = self.accepts_data_loss || !plan.has_known_loss();
         allows_stale_contents && plan.emptied().is_subset(&self.may_begin_empty)
     }
 }
@@ -96,11 +96,17 @@ impl ForcedRecoveryPlan {
         self.at_risk.values().any(ContentRisk::is_stale)
     }
 
+    /// Returns whether a content continues from a replica that is out of sync or differs.
+    #[must_use]
+    pub fn has_known_loss(&self) -> bool {
+        self.at_risk.values().any(|risk| risk.is_stale() || risk.differs)
+    }
+
     /// Returns the command-line options that accept the losses of this plan, if it has any.
     #[must_use]
     pub fn consent(&self) -> Option<String> {
         let mut options = Vec::new();
-        if self.has_stale_content() {
+        if self.has_known_loss() {
             options.push("--accept-data-loss".to_owned());
         }
 
@@ -156,7 +162,9 @@ impl ClusterRecovery {
             emptied.insert(shard, content);
 
             let lead = self.archive_lead(shard, &[], recovery.fence().parent);
-            at_risk.insert(shard, ContentRisk { absent, survivor: Survivor::None, archive: lead });
+            let risk =
+                ContentRisk { absent, survivor: Survivor::None, differs: false, archive: lead };
+            at_risk.insert(shard, risk);
         }
 
         let plan = ForcedRecoveryPlan {

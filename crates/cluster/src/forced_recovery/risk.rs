@@ -14,13 +14,15 @@ use outrigger_wal::{ClusterId, DurableMark, ShardId};
 use super::ClusterRecovery;
 use crate::agent::ControlState;
 use crate::catalog::tables::Dbid;
-use crate::catalog::{CatalogBackup, InSyncSet};
+use crate::catalog::{CatalogBackup, InSyncSet, state_mismatch};
 
 /// A content that may lose commits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ContentRisk {
     pub absent: Vec<AbsentReplica>,
     pub survivor: Survivor,
+    /// Whether the best log is that of a mirror whose state differs from its primary's.
+    pub differs: bool,
     pub archive: ArchiveLead,
 }
 
@@ -75,6 +77,14 @@ pub(super) struct Candidate<'a> {
     control: &'a ControlState,
     /// Whether it has all that it has acknowledged.
     is_intact: bool,
+    /// Whether a comparison has found its state to differ.
+    differs: bool,
+}
+
+/// Returns whether a replica that differs would become the primary. Among equal logs it comes last.
+fn would_promote_mismatch(candidates: &[Candidate<'_>]) -> bool {
+    let best = candidates.iter().max_by_key(|replica| (replica.control.end, !replica.differs));
+    best.is_some_and(|replica| replica.differs)
 }
 
 impl Survivor {
@@ -201,7 +211,8 @@ impl ClusterRecovery {
                 && !is_uninitialized
                 && let Some(control) = self.inventory.control(row)
             {
-                let candidate = Candidate { dbid, control, is_intact: absence.is_none() };
+                let differs = state_mismatch::recorded(&rows.settings, row.instance).is_some();
+                let candidate = Candidate { dbid, control, is_intact: absence.is_none(), differs };
                 candidates.entry(row.shard).or_default().push(candidate);
             }
 
@@ -219,7 +230,8 @@ impl ClusterRecovery {
 
             let survivor = Survivor::of(&candidates, recorded);
             let archive = self.archive_lead(shard, &candidates, parent);
-            risks.insert(shard, ContentRisk { absent, survivor, archive });
+            let differs = would_promote_mismatch(&candidates);
+            risks.insert(shard, ContentRisk { absent, survivor, differs, archive });
         }
         risks
     }

@@ -61,6 +61,12 @@ pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str)
             "warning: the commits that an out-of-sync replica has missed are LOST",
         );
     }
+    for (shard, _) in plan.at_risk.iter().filter(|(_, risk)| risk.differs) {
+        let warning = format!(
+            "warning: content {shard} continues from a mirror whose state DIFFERS from its primary's"
+        );
+        page.remark("warnings", warning);
+    }
     if let Some(reason) = &plan.archive_failure {
         page.remark("warnings", format!("warning: the archive cannot be read from here: {reason}"));
     }
@@ -85,7 +91,7 @@ fn risk_row(shard: ShardId, risk: &ContentRisk) -> Row {
     let reasons = reasons.collect::<Vec<_>>().join("; ");
     let content = Cell::Signed(shard.0.into());
     Row::new([content, survivor.into(), since, archive.into(), point, reasons.into()])
-        .bad_if(risk.is_stale() || risk.survivor == Survivor::None)
+        .bad_if(risk.is_stale() || risk.differs || risk.survivor == Survivor::None)
 }
 
 /// Names the shards that begin empty, and says how to get their rows back.

@@ -247,7 +247,7 @@ impl ClusterSim {
         }
 
         self.stats.consents += 1;
-        command.options.accepts_data_loss |= plan.has_stale_content();
+        command.options.accepts_data_loss |= plan.has_known_loss();
         command.options.may_begin_empty.extend(plan.emptied());
         let (recovery, action) = self.new_forced_recovery(command.options.clone());
         self.control.recovery_admin.commands.insert(id, Command { recovery, ..command });
