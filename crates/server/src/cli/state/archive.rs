@@ -44,7 +44,8 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
 }
 
 fn written_facts(report: &ArchiveReport, location: &Location) -> Vec<Fact> {
-    let until = report.restorable_until();
+    // A content that is down reports nothing, but the verification has read its manifest.
+    let until = report.restorable_until().or(report.verification.sound_until);
     let lag_bytes: u64 = report.shards.iter().map(|shard| shard.archive.lag_bytes).sum();
     let options = &report.settings.options;
     let verified = &report.verification;
