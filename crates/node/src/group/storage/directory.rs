@@ -40,7 +40,7 @@ pub(crate) struct NodeFiles {
     pub(crate) replica_group: Option<ClusterId>,
     pub(crate) vote: Option<VoterHost>,
     pub(crate) generation_state: GenerationState,
-    /// The first state of the node's group. Without a vote, it is the one that is asked for.
+    /// The first state of the node's group. For an empty node, it is the one that is asked for.
     pub(crate) origin: Option<u64>,
 }
 
@@ -101,8 +101,8 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         return Err(Error::config(dir, Error::NO_LINE, cause).with_advice(advice));
     }
 
-    // A node without a vote compares its setting with those of the members before it enters.
-    let origin = if vote.is_some() { origin::check(config)? } else { config.first_state() };
+    // An empty node compares its setting with those of the members before it enters.
+    let origin = if group.is_some() { origin::check(config)? } else { config.first_state() };
 
     migration::migrate_generation_state(dir)?;
     let saved = read_generation_state(dir, generation_state_slots(dir))?;

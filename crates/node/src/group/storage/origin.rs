@@ -4,24 +4,31 @@
 //! would have no effect, and its administrator would take that data for what they have asked for. So
 //! a member accepts the setting only if this file shows that it has made the group.
 //!
-//! The file belongs to the vote. It is missing if the group has begun empty, or before 0.3. Either
-//! way nothing proves that a setting has taken effect, so any is refused.
+//! The file belongs to the vote. Releases before 0.3 wrote none, and let the setting stay. The first
+//! start after an upgrade therefore records the setting that it finds, unless the log shows that the
+//! group has begun empty.
 
 use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 
+use outrigger_replica::Replica;
 use outrigger_replica::internals::layout::{VOTE, vote};
+use outrigger_replica::internals::seeded_log_start;
+use outrigger_wal::Lsn;
 
 use super::directory::replace_text;
 use crate::error::Error;
 use crate::group::config::NodeConfig;
-use crate::host::data_dir::remove_entry;
+
+/// The contents of the file if the group has begun with the empty state.
+const EMPTY: &str = "empty";
 
 fn file(dir: &Path) -> PathBuf {
     dir.join(VOTE).join(vote::ORIGIN)
 }
 
-/// Returns the [first state](NodeConfig::first_state) of the group of a node that has a vote.
+/// Returns the [first state](NodeConfig::first_state) of the group of a node that has a vote or a
+/// replica.
 ///
 /// # Errors
 /// The configuration asks for another one.
@@ -29,7 +36,7 @@ pub(crate) fn check(config: &NodeConfig) -> Result<Option<u64>, Error> {
     let path = file(&config.data_dir);
     let recorded = match std::fs::read(&path) {
         Ok(text) => u64::from_str_radix(String::from_utf8_lossy(&text).trim_end(), 16).ok(),
-        Err(cause) if cause.kind() == NotFound => None,
+        Err(cause) if cause.kind() == NotFound => record_setting(config),
         Err(cause) => return Err(Error::file("cannot be read", &path, cause)),
     };
     if config.first_state().is_none_or(|wanted| recorded == Some(wanted)) {
@@ -48,14 +55,30 @@ pub(crate) fn check(config: &NodeConfig) -> Result<Option<u64>, Error> {
     ))
 }
 
+/// Records the first state of a node that has no file yet, and returns it.
+fn record_setting(config: &NodeConfig) -> Option<u64> {
+    let dir = &config.data_dir;
+    let origin = config.first_state().filter(|_| !has_begun_empty(dir));
+
+    // A node has to start on a full disk too.
+    if let Err(error) = save(dir, origin) {
+        tracing::warn!(%error, "the group's first state is not recorded; the next start retries");
+    }
+    origin
+}
+
+/// Returns whether a primary has started where the log after an import or a restore cannot be.
+fn has_begun_empty(dir: &Path) -> bool {
+    // A replica that cannot be read is reported when it is opened.
+    let epochs = Replica::read_control(dir).map(|control| control.epochs).unwrap_or_default();
+    epochs.iter().any(|entry| entry.epoch.number > 0 && entry.start < seeded_log_start(Lsn::ZERO))
+}
+
 /// Records the first state of the group that a node enters.
 ///
 /// # Durability
 /// The record is durable when this returns.
 pub(crate) fn save(dir: &Path, origin: Option<u64>) -> Result<(), Error> {
-    match origin {
-        Some(hash) => replace_text(&file(dir), format!("{hash:016x}\n")),
-        // An interrupted attempt to enter another group may have left one.
-        None => remove_entry(&file(dir)),
-    }
+    let text = origin.map_or_else(|| EMPTY.to_owned(), |hash| format!("{hash:016x}"));
+    replace_text(&file(dir), format!("{text}\n"))
 }

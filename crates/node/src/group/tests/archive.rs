@@ -157,6 +157,29 @@ async fn a_restore_or_import_is_refused_on_a_directory_that_came_from_elsewhere(
 }
 
 #[tokio::test]
+async fn a_group_from_before_the_record_keeps_its_restore_unless_it_has_begun_empty() {
+    let (old, new) = (Group::new(1), Group::new(1));
+    let latest = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
+    let node = Node::<Counters>::open(config(&new, 0).with_restore(latest.clone())).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(2));
+    node.shutdown().await.unwrap();
+    for group in [&old, &new] {
+        std::fs::remove_file(group.dir.path().join("0/vote/origin")).unwrap();
+    }
+
+    let open = |config: NodeConfig| Node::<Counters>::open(config.with_init(false));
+    let refusal = open(config(&old, 0).with_restore(latest.clone())).await.unwrap_err();
+    assert!(refusal.to_string().contains("no record of beginning"), "{refusal}");
+
+    let node = open(config(&new, 0).with_restore(latest)).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(3));
+    node.shutdown().await.unwrap();
+
+    let refusal = open(config(&new, 0).with_import("state.cbor")).await.unwrap_err();
+    assert!(refusal.to_string().contains("another `restore`"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_rebuilt_node_learns_with_which_restore_its_group_has_begun() {
     let (old, new) = (Group::new(1), Group::new(3));
     let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
