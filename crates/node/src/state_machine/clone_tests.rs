@@ -145,8 +145,8 @@ fn a_snapshot_of_a_large_map_is_read_back_with_two_entries_in_memory() {
     assert_eq!(PEAK[1].load(SeqCst), 1_002);
 }
 
-/// Its clones share the queue, and its `Serialize` does not show the lock. A command changes only
-/// the order.
+/// Its clones share the queue, and its `Serialize` shows neither the lock nor the type of the queue.
+/// A command changes only the order.
 #[derive(Default, Deserialize)]
 #[serde(from = "Vec<u64>")]
 struct Shared {
@@ -177,7 +177,7 @@ impl Serialize for Shared {
             cloned.send(()).unwrap();
             applied.recv().unwrap();
         }
-        self.queue.lock().serialize(serializer)
+        serializer.collect_seq(self.queue.lock().iter().copied())
     }
 }
 

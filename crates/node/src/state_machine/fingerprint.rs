@@ -8,6 +8,7 @@
 //!
 //! Serde presents a set like a sequence, so only a collection that is [known](is_sequence) to have
 //! an order is hashed in order. A wrong guess the other way would take sound replicas out of service.
+//! The [check of a clone](strict_fingerprint) has the opposite safe side.
 
 use std::any::type_name;
 
@@ -56,19 +57,25 @@ static BYTE_HASHES: [u64; 256] = {
 /// Hashes a state, with its sequences in order. Replicas exchange the result, so a change of it
 /// needs a new `FINGERPRINT_VERSION` in the id of a build.
 pub(super) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
-    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, orders_sequences: true })
+    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, order: Order::OfSequences })
+}
+
+/// Hashes a state with every collection in order, except for hash tables. The result shows any change
+/// of a clone. It may also differ for an equal state, which only makes a snapshot slower.
+pub(super) fn strict_fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
+    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, order: Order::OfAllButTables })
 }
 
 /// Hashes a value without the order of any collection, so that a list which was filled from a
 /// `HashMap` always has the same result.
 pub(super) fn unordered_fingerprint(value: &(impl Serialize + ?Sized)) -> Hashed {
-    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, orders_sequences: false })
+    value.serialize(Hasher::<false> { hash: 0, depth: Depth::TOP, order: Order::Ignored })
 }
 
 /// Hashes a command or a reply, which every write does twice. The result never leaves the process,
 /// and only has to reveal a value that serde has misread, so numbers are mixed more cheaply.
 pub(super) fn message_fingerprint(value: &impl Serialize) -> Hashed {
-    value.serialize(Hasher::<true> { hash: 0, depth: Depth::TOP, orders_sequences: false })
+    value.serialize(Hasher::<true> { hash: 0, depth: Depth::TOP, order: Order::Ignored })
 }
 
 /// Returns whether `I` iterates over one of the standard library's sequences, or over a collection
@@ -87,12 +94,28 @@ fn is_sequence<I: Iterator>() -> bool {
     element.is_some_and(|element| !element.contains('&'))
 }
 
+/// Returns whether `I` iterates over a hash table, whose order changes when it is decoded.
+#[inline]
+fn is_hash_table<I: Iterator>() -> bool {
+    ["std::collections::hash::", "hashbrown::"]
+        .iter()
+        .any(|path| type_name::<I>().starts_with(path))
+}
+
+/// The collections whose order counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    Ignored,
+    OfSequences,
+    OfAllButTables,
+}
+
 #[derive(Clone, Copy)]
 struct Hasher<const IS_MESSAGE: bool> {
     /// The hash of what precedes a value, or of the parts of a compound value so far.
     hash: u64,
     depth: Depth,
-    orders_sequences: bool,
+    order: Order,
 }
 
 impl<const IS_MESSAGE: bool> Hasher<IS_MESSAGE> {
@@ -118,6 +141,14 @@ impl<const IS_MESSAGE: bool> Hasher<IS_MESSAGE> {
     fn descend(self) -> Result<Self, Error> {
         Ok(Self { depth: self.depth.descend()?, ..self })
     }
+
+    /// Begins a collection that is not known to be a sequence.
+    #[inline]
+    fn entries(self, is_hash_table: bool) -> Result<Entries<IS_MESSAGE>, Error> {
+        let is_ordered = !IS_MESSAGE && self.order == Order::OfAllButTables && !is_hash_table;
+        // A sum of bytes has to count the zeros too.
+        Ok(Entries { before: self.descend()?, key: IS_MESSAGE.into(), sum: 0, is_ordered })
+    }
 }
 
 /// Implements the methods for numbers. Their width counts, because it tells the variants of an
@@ -134,8 +165,8 @@ macro_rules! numbers {
 impl<const IS_MESSAGE: bool> Serializer for Hasher<IS_MESSAGE> {
     type Ok = u64;
     type Error = Error;
-    type SerializeSeq = Unordered<IS_MESSAGE>;
-    type SerializeMap = Unordered<IS_MESSAGE>;
+    type SerializeSeq = Entries<IS_MESSAGE>;
+    type SerializeMap = Entries<IS_MESSAGE>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
@@ -232,15 +263,14 @@ impl<const IS_MESSAGE: bool> Serializer for Hasher<IS_MESSAGE> {
 
     #[inline]
     fn serialize_seq(self, _: Option<usize>) -> Result<Self::SerializeSeq, Error> {
-        // A sum of bytes has to count the zeros too.
-        Ok(Unordered { before: self.descend()?, key: IS_MESSAGE.into(), sum: 0 })
+        self.entries(false)
     }
 
     #[inline]
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {
         let mut items = items.into_iter();
-        if IS_MESSAGE || !self.orders_sequences || !is_sequence::<I::IntoIter>() {
-            let mut set = self.serialize_seq(None)?;
+        if IS_MESSAGE || self.order == Order::Ignored || !is_sequence::<I::IntoIter>() {
+            let mut set = self.entries(is_hash_table::<I::IntoIter>())?;
             items.try_for_each(|item| ser::SerializeSeq::serialize_element(&mut set, &item))?;
             return ser::SerializeSeq::end(set);
         }
@@ -257,6 +287,17 @@ impl<const IS_MESSAGE: bool> Serializer for Hasher<IS_MESSAGE> {
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self::SerializeMap, Error> {
         self.serialize_seq(length)
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Hashed {
+        let mut map = self.entries(is_hash_table::<I::IntoIter>())?;
+        for (key, value) in entries {
+            ser::SerializeMap::serialize_entry(&mut map, &key, &value)?;
+        }
+        ser::SerializeMap::end(map)
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
@@ -319,21 +360,26 @@ ordered! {
     SerializeStructVariant::serialize_field(name) with(name);
 }
 
-/// A set or a map. The hashes of its entries are added, so their order has no influence.
-struct Unordered<const IS_MESSAGE: bool> {
+/// A set or a map. The hashes of its entries are added, so their order has no influence unless the
+/// sum is mixed in between.
+struct Entries<const IS_MESSAGE: bool> {
     before: Hasher<IS_MESSAGE>,
     /// The hash of the key whose value comes next.
     key: u64,
     sum: u64,
+    is_ordered: bool,
 }
 
-impl<const IS_MESSAGE: bool> ser::SerializeSeq for Unordered<IS_MESSAGE> {
+impl<const IS_MESSAGE: bool> ser::SerializeSeq for Entries<IS_MESSAGE> {
     type Ok = u64;
     type Error = Error;
 
     #[inline]
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         let hash = value.serialize(Hasher { hash: self.key, ..self.before })?;
+        if !IS_MESSAGE && self.is_ordered {
+            self.sum = self.sum.rotate_left(23).wrapping_mul(MIXER);
+        }
         self.sum = self.sum.wrapping_add(hash);
         Ok(())
     }
@@ -343,7 +389,7 @@ impl<const IS_MESSAGE: bool> ser::SerializeSeq for Unordered<IS_MESSAGE> {
     }
 }
 
-impl<const IS_MESSAGE: bool> ser::SerializeMap for Unordered<IS_MESSAGE> {
+impl<const IS_MESSAGE: bool> ser::SerializeMap for Entries<IS_MESSAGE> {
     type Ok = u64;
     type Error = Error;
 
@@ -387,6 +433,28 @@ mod tests {
         assert!(shows_order(LinkedList::from_iter));
         assert!(shows_order(|items| serde_json::json!({ "queue": items })));
         assert!(shows_order(|items| HashMap::from([(1, Some(HashSet::from([items])))])));
+    }
+
+    #[test]
+    fn a_strict_fingerprint_ignores_only_the_order_of_hash_tables() {
+        struct Ring(Vec<u8>);
+
+        impl Serialize for Ring {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_map(self.0.iter().map(|key| (key, ())))
+            }
+        }
+
+        let ring = |items: [u8; 3]| strict_fingerprint(&Ring(items.into())).unwrap();
+        assert_ne!(ring([1, 2, 3]), ring([2, 3, 1]));
+
+        // Each table has its own random order.
+        let tables = || {
+            let map: HashMap<u8, _> =
+                (0..100).map(|key| (key, HashSet::from([key, 7, 9]))).collect();
+            strict_fingerprint(&map).unwrap()
+        };
+        assert_eq!(tables(), tables());
     }
 
     #[test]

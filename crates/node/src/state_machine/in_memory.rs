@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::clone_thread::CloneThread;
 use super::encoding::decode_stored_state;
-use super::fingerprint::fingerprint;
+use super::fingerprint::{fingerprint, strict_fingerprint};
 use super::history::History;
 use super::large_map::StandIn;
 use super::layout::LayoutFile;
@@ -211,7 +211,12 @@ impl<S: StateMachine> CloneSource<S> {
         let is_original = |copy: &State<S>| outline(&copy.machine) == Ok(original);
         match file.save_as(applied, state, &is_original) {
             // The clone may have changed with the live state, so that one decides.
-            Err(StoreError::UnreadableSnapshot { .. }) => self.save_live_state(file),
+            Err(StoreError::UnreadableSnapshot { .. }) => {
+                tracing::info!(
+                    "a clone of the state cannot be trusted; commands wait for the snapshot"
+                );
+                self.save_live_state(file)
+            }
             saved => saved,
         }
     }
@@ -238,7 +243,7 @@ impl<S: Serialize> Serialize for LockedMachine<'_, S> {
 
 /// Hashes a state without the entries of its large maps, in a way that survives a snapshot.
 fn outline(machine: &impl Serialize) -> Result<u64, StoreError> {
-    let (hash, _) = large_map::without_entries(StandIn::Nothing, || fingerprint(machine));
+    let (hash, _) = large_map::without_entries(StandIn::Nothing, || strict_fingerprint(machine));
     hash.map_err(|error| StoreError::UnreadableSnapshot { reason: error.to_string() })
 }
 
