@@ -32,7 +32,7 @@ pub enum CopyPurpose {
     /// The response is [`Response::FetchFrom`], unless the node has to clone its own state.
     Snapshot,
     /// The response is [`Response::Done`] if a majority has the state of this mirror, and
-    /// [`Response::Refused`] if the mirrors differ.
+    /// [`Response::Refused`] if the mirrors differ or this node is to stay the primary.
     Confirmation(InstanceId),
     /// Compares all replicas. The response is [`Response::Compared`].
     Comparison,
@@ -140,7 +140,7 @@ impl NodeCore {
             (Stage::Away { at, successor }, answers) => {
                 let confirmed_at = match answers.and_then(Answers::into_response) {
                     Some(Response::Done) => Some(at),
-                    // This node may be the one that is wrong. Its successor compares all replicas.
+                    // The successor is to stay, or this node may be wrong. It compares all replicas.
                     Some(Response::Refused(_)) => return self.respond(id, Response::Compared(at)),
                     _ => None,
                 };
@@ -193,6 +193,20 @@ impl NodeCore {
         }
     }
 
+    /// Keeps a former primary from switching back, because an administrator has chosen this node.
+    pub(super) fn refuse_confirmations(&mut self) {
+        let is_confirmation = |request: &Pending| {
+            matches!(
+                request,
+                Pending::Copy(CopyRequest { purpose: CopyPurpose::Confirmation(_), .. })
+            )
+        };
+        for id in self.request_ids(is_confirmation) {
+            self.compare_all_soon();
+            self.respond(id, Response::Refused("it is to stay the primary".to_owned()));
+        }
+    }
+
     /// Returns whether the mirrors are at work for this node, or it may still change its role.
     #[must_use]
     pub fn is_delegating_copy(&self) -> bool {
@@ -236,11 +250,15 @@ impl NodeCore {
         let Some(purpose) = self.copy_request(id).map(|request| request.purpose) else { return };
         let mut mirrors = self.usable_mirrors(nodes);
 
-        // A mirror that hashes for long lags until it is done, and its hash counts all the same.
-        if !matches!(stage, Stage::Hashing { .. }) {
-            mirrors
-                .retain(|mirror| !mirror.is_troubled || mirror.activity == Some(Activity::Hashing));
-        }
+        // A mirror that clones or hashes for long lags until it is done, and counts all the same. A
+        // switchover waits for each busy one that counts, so there it could hang for ever.
+        let is_excused = |mirror: &Description| match (&stage, mirror.activity) {
+            (Stage::Hashing { .. }, _) | (_, Some(Activity::Hashing)) => true,
+            (Stage::BeforeLeaving { .. }, _) => false,
+            (_, activity) => activity == Some(Activity::Busy),
+        };
+        mirrors.retain(|mirror| !mirror.is_troubled || is_excused(mirror));
+
         let confirmed = match purpose {
             CopyPurpose::Confirmation(mirror) => Some(mirror),
             _ => None,

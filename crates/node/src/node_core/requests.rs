@@ -58,7 +58,10 @@ impl NodeCore {
             }
             Request::Init => self.begin_init(id),
             Request::Change(change) => self.begin_change(id, change),
-            Request::TakeOver => self.begin_incoming_switchover(id),
+            Request::TakeOver => {
+                self.refuse_confirmations();
+                self.begin_incoming_switchover(id);
+            }
             Request::ForcePrimary(request) => self.begin_forced_recovery(id, request),
             Request::Skip(command) => self.begin_promise(id, *command),
             Request::Copy(purpose) => self.begin_copy(id, purpose),

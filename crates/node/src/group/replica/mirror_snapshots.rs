@@ -131,16 +131,14 @@ async fn open(
     let connection =
         RpcConnection::connect(&mirror, local.tls()).await.map_err(io::Error::other)?;
     let request = TransferRequest::OpenSnapshot { target: local.instance, applied };
-    let deadline = tokio::time::Instant::now() + local.config.write_timeout;
 
+    // The mirror may be cloning for a snapshot of its own, so the caller's limit is the only one.
     loop {
         match receive(send(&connection, &request)?).await? {
             TransferResponse::SnapshotOpened { session, files } => {
                 return Ok((connection, session, files));
             }
-            TransferResponse::Refused { retryable: true, .. }
-                if tokio::time::Instant::now() < deadline =>
-            {
+            TransferResponse::Refused { retryable: true, .. } => {
                 tokio::time::sleep(crate::node_core::RETRY_INTERVAL).await;
             }
             other => return Err(refusal(other)),
