@@ -105,8 +105,8 @@ impl<S: ReplicatedState> ChangeFeed<S> {
 
     /// Returns when the primary wrote the change that was received last; `None` before the first.
     ///
-    /// The time is in the log, so it is the same on every replica. It is the reading of a clock, and
-    /// may be earlier than that of the previous change, whereas
+    /// The time is in the log, so it is the same on every replica. It may be earlier than that of a
+    /// change that the primary had not applied yet, or of any earlier record of an engine, whereas
     /// [`ApplyContext::time`](crate::ApplyContext::time) is the latest of these times so far.
     #[must_use]
     pub const fn time(&self) -> Option<SystemTime> {

@@ -64,6 +64,11 @@ pub(super) struct History {
 }
 
 impl History {
+    /// Returns the time of the latest command, in microseconds since 1970.
+    pub(super) const fn latest_micros(&self) -> u64 {
+        self.micros
+    }
+
     /// Refuses a history that was written with another encoding. A store calls this when it opens,
     /// so that it neither misreads a reply nor becomes a primary whose commands stop the others.
     pub(super) fn check_encoding(&self, own: CommandEncoding) -> Result<(), StoreError> {

@@ -174,6 +174,7 @@ impl<R> Replies<R> {
     pub(super) fn note_skipped(&self, history: &History) {
         self.latest_skipped.store(history.latest_skipped().0, Ordering::Release);
         self.skips_known_from.store(history.skips_known_from().0, Ordering::Release);
+        self.latest_micros.store(history.latest_micros(), Ordering::Relaxed);
     }
 
     /// Gives a reply to the caller that waits for it, if it is a caller of this store.

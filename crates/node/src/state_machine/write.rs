@@ -305,7 +305,8 @@ pub(crate) fn append<S: ReplicatedState>(
     deadline: Instant,
 ) -> Result<Logged<S::Reply>, Attempt<S::Reply>> {
     let Write { command, name, origin, permit } = write;
-    let stamp = Stamp::new(epoch.number, time);
+    // `apply` never sees an earlier time either, but a feed has only the stamp.
+    let stamp = Stamp::new(epoch.number, time.max(S::replies(store).latest_time()));
     let ticket = S::replies(store).reserve(match origin {
         Origin::Own => None,
         Origin::Forwarded(id) => id,
