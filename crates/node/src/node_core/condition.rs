@@ -50,7 +50,7 @@ pub enum Condition {
     PendingMigration(PendingMigration),
     /// The latest comparison could not check the state.
     NotCompared(NotCompared),
-    /// The log that the state retains is close to its limit, or beyond it.
+    /// The log that the state retains is close to its limit, beyond it, or partly missing.
     Retention(RetentionWarning),
 }
 

@@ -32,11 +32,11 @@ pub struct Retention {
     pub bytes: u64,
     /// The most that it keeps: `slot_max_bytes`, or less if the disk has no room for that.
     pub limit_bytes: u64,
-    /// Set from three quarters of the limit on.
+    /// Set from three quarters of the limit on, and while some of that log is missing.
     pub warning: Option<RetentionWarning>,
 }
 
-/// The log that a state retains is close to its limit, or beyond it.
+/// The log that a state retains is close to its limit, beyond it, or partly missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RetentionWarning {
@@ -44,6 +44,9 @@ pub struct RetentionWarning {
     pub limit: RetentionLimit,
     /// Whether the replica recycles log that its state retains.
     pub is_exceeded: bool,
+    /// Whether the replica lacks the start of that log, as after it has exceeded the limit, was
+    /// rebuilt from one that had, or was restored from an archive.
+    pub is_missing: bool,
 }
 
 /// What limits the log that a state retains.
@@ -58,6 +61,13 @@ pub enum RetentionLimit {
 
 impl fmt::Display for RetentionWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_missing && !self.is_exceeded {
+            return f.write_str(
+                "it lacks the oldest log that its state retains; switch over to a replica that has \
+                 it and rebuild this one, or let the state release that log",
+            );
+        }
+
         let (limit, remedy) = match self.limit {
             RetentionLimit::MaxBytes => ("`slot_max_bytes`", "raise that setting"),
             RetentionLimit::DiskSpace => {
@@ -114,17 +124,23 @@ impl ReplicaCore {
         let bytes = self.log.end().since(from.max(self.log.start()));
         let (limit, limit_bytes) = self.retention_limit();
 
+        let limit_bytes = match limit {
+            RetentionLimit::MaxBytes => limit_bytes.max(self.recent_bytes()),
+            RetentionLimit::DiskSpace => limit_bytes,
+        };
+
         let is_near = bytes >= (limit_bytes / 4).saturating_mul(WARNING_QUARTERS);
-        let warning = RetentionWarning { limit, is_exceeded: bytes > limit_bytes };
-        Some(Retention { from, bytes, limit_bytes, warning: is_near.then_some(warning) })
+        let is_missing = from < self.log.start() && !self.is_replaying();
+        let warning = RetentionWarning { limit, is_exceeded: bytes > limit_bytes, is_missing };
+        let warning = (is_near || is_missing).then_some(warning);
+        Some(Retention { from, bytes, limit_bytes, warning })
     }
 
     /// Returns the LSN from which the log is kept for readers.
     pub(super) fn readers_need(&self) -> Lsn {
         // Counted from the applied LSN, so that a command finds as much log before it on a replica
         // whose store lags as on any other.
-        let recent_bytes = if self.slots.is_disk_low() { 0 } else { self.options.retain_bytes };
-        let recent = Lsn(self.apply_queue.applied().0.saturating_sub(recent_bytes));
+        let recent = Lsn(self.apply_queue.applied().0.saturating_sub(self.recent_bytes()));
 
         let named = if self.is_replaying() { Some(Lsn::ZERO) } else { self.state_retention.from };
         let Some(named) = named else { return recent };
@@ -132,6 +148,11 @@ impl ReplicaCore {
         let (_, limit_bytes) = self.retention_limit();
         let oldest = Lsn(self.log.end().0.saturating_sub(limit_bytes));
         recent.min(named.max(oldest))
+    }
+
+    /// Returns how much log is kept whatever the state names.
+    fn recent_bytes(&self) -> u64 {
+        if self.slots.is_disk_low() { 0 } else { self.options.retain_bytes }
     }
 
     /// Returns whether the store may have been further than it is, before a restart or a reopening.

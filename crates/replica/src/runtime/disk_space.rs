@@ -46,7 +46,7 @@ pub(super) fn watch(data_dir: &Path, weak: Weak<Shared>) -> std::io::Result<()> 
             if std::mem::replace(&mut last_warning, warning) != warning
                 && let Some(reason) = warning
             {
-                tracing::warn!(%reason, "this replica is short of room for retained log");
+                tracing::warn!(%reason, "this replica cannot keep all retained log");
             }
 
             for stream in shared.streams() {

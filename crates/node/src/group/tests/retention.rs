@@ -143,6 +143,11 @@ async fn the_limit_is_reported_before_it_costs_the_oldest_messages() {
     messages.retain(|end| *end > first);
     assert_delivers(&node, first, &messages).await;
 
+    // A higher limit does not bring the messages back, so it must not end the fault.
+    node.shutdown().await.unwrap();
+    let node = Node::<Topic>::open(self::config(&group, 0).with_init(false)).await.unwrap();
+    wait_for_status(&node, |status| status.retention.is_some_and(|it| it.is_missing)).await;
+
     node.write(Command::Consume(None)).await.unwrap();
     wait_for_status(&node, |status| status.retention.is_none()).await;
 }
