@@ -1,5 +1,5 @@
 //! The archiver of a replica: background threads that upload the log, take snapshots, apply
-//! retention and report the archive's lag.
+//! retention and report the archive's lag. Without a coordinator, they also check its health.
 //!
 //! Commits never wait for these threads. The replica itself enforces the limits of the archive's
 //! replication slot, so they hold even if the archiver hangs.
@@ -82,6 +82,7 @@ struct State {
     manifest: Option<Arc<Manifest>>,
     log_failure: Option<Failure>,
     maintenance_failure: Option<Failure>,
+    check_failure: Option<Failure>,
     /// The number of upload rounds. Failed rounds count too, because retention must still run when
     /// the store is full.
     rounds: u64,
@@ -186,6 +187,9 @@ impl Archiver {
         let mut archiver = Self { shared, threads: vec![thread] };
         archiver.spawn("archive-state", Shared::maintain)?;
         archiver.spawn("archive-lag", Shared::measure)?;
+        if initializer == ArchiveInitializer::Replica {
+            archiver.spawn("archive-check", Shared::keep_checking)?;
+        }
         Ok(archiver)
     }
 
@@ -343,7 +347,7 @@ impl Shared {
         let view = self.source.view();
         let state = self.state.lock();
         let manifest = state.manifest.as_deref();
-        let failures = state.log_failure.iter().chain(&state.maintenance_failure);
+        let failures = [&state.check_failure, &state.log_failure, &state.maintenance_failure];
         let restorable_until = manifest.and_then(Manifest::restorable_until);
 
         // Without a snapshot, the archived log restores nothing.
@@ -352,7 +356,7 @@ impl Shared {
         ArchiveStatus {
             lag_bytes: view.commit.since(archived),
             restorable_until,
-            failure: Failure::most_relevant(failures).cloned(),
+            failure: Failure::most_relevant(failures.into_iter().flatten()).cloned(),
             is_complete: state.is_complete,
         }
     }
@@ -541,6 +545,47 @@ impl Shared {
             if self.wait_until(GAUGE_INTERVAL, |state| state.is_stopping).is_stopping {
                 return;
             }
+        }
+    }
+
+    /// Checks that the objects of the archive exist, while this replica is the one that uploads.
+    /// Uploads alone would go on succeeding in an archive from which nothing can be restored.
+    fn keep_checking(&self) {
+        let mut pause = self.options.interval;
+        loop {
+            let state = self.wait_until(pause, |state| state.is_stopping);
+            if state.is_stopping {
+                return;
+            }
+
+            let manifest = state.manifest.clone();
+            drop(state);
+            let identity = self.source.identity();
+            let is_responsible = manifest.is_some_and(|manifest| {
+                manifest.uploader == Some(identity.instance)
+                    && manifest.restorable_until().is_some()
+            });
+
+            let began = Instant::now();
+            let check = || {
+                self.archive.check_owner(identity.cluster)?;
+                self.archive.check_health()
+            };
+            pause = self.options.interval.min(RETRY_INTERVAL);
+            let error = match is_responsible.then(check) {
+                Some(Ok(health)) => {
+                    pause = health.next_check_in(self.options.interval, began.elapsed());
+                    health.losses.into_iter().next()
+                }
+                Some(Err(ArchiveError::NoArchive)) => Some(ArchiveError::Missing),
+                Some(Err(error)) => Some(error),
+                None => None,
+            };
+
+            self.notify(|state| {
+                let error = error.as_ref().filter(|_| !state.is_stopping);
+                Failure::record(&mut state.check_failure, "checking the archive", error);
+            });
         }
     }
 

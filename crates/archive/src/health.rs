@@ -19,6 +19,14 @@ use crate::verification::{Depth, Verification, check};
 
 const NAME: &str = "health";
 
+/// The pause between two checks of a small archive, in intervals of its uploads.
+const CHECK_INTERVALS: f64 = 12.0;
+/// The pause grows by one interval for this many objects of a shard, because listing a thousand
+/// objects costs as much as one upload.
+const OBJECTS_PER_INTERVAL: f64 = 500.0;
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
+
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct HealthRecord {
     /// Identifies the location at which the archive is written, so that copies can be recognized.
@@ -59,6 +67,23 @@ pub struct Health {
     pub read_at: Option<Time>,
     /// The objects of the largest shard, which determine what a check costs.
     pub objects: usize,
+}
+
+impl Health {
+    /// Returns the pause after a check that took this long, if uploads have this `interval`. It is
+    /// short while the archive is damaged, so that a repair shows soon.
+    #[must_use]
+    pub fn next_check_in(&self, interval: Duration, took: Duration) -> Duration {
+        let by_size = interval.mul_f64(self.objects as f64 / OBJECTS_PER_INTERVAL);
+        let pause = if self.is_broken {
+            MIN_PAUSE + took
+        } else if self.losses.is_empty() {
+            interval.mul_f64(CHECK_INTERVALS) + by_size
+        } else {
+            MIN_PAUSE + took + by_size
+        };
+        pause.min(MAX_PAUSE)
+    }
 }
 
 impl Verification {

@@ -42,11 +42,11 @@ impl Location {
         self.check_key_file()
     }
 
-    /// Returns a hash of the URL, which is never 0. Catalogs store it.
+    /// Returns a hash that both spellings of the URL share. Catalogs store it.
     #[doc(hidden)]
     #[must_use]
     pub fn url_hash(&self) -> u64 {
-        xxhash_rust::xxh3::xxh3_64(self.url.as_bytes()) | 1
+        xxhash_rust::xxh3::xxh3_64(self.url.trim_end_matches('/').as_bytes())
     }
 
     fn check_key_file(&self) -> Result<()> {

@@ -311,7 +311,7 @@ fn an_archive_that_has_vanished_is_not_begun_again_when_no_instance_remembers_it
     wait_archived(&cluster);
 
     cluster.ask("backup configure --off -a").ok();
-    let refusal = cluster.ask("backup configure --archive file:///backups/prod -a");
+    let refusal = cluster.ask("backup configure --archive file:///backups/prod/ -a");
     assert!(refusal.err.contains("has vanished"), "{}", refusal.err);
     assert!(!shared.path().join("prod/cluster").exists());
 

@@ -264,7 +264,7 @@ impl Inventory {
     /// is then the end of its log, which may be after moves that the plan's layout does not show.
     ///
     /// # Errors
-    /// The shard's manifest cannot be read.
+    /// The shard has no manifest, or that cannot be read.
     pub fn retain_shard(&mut self, shard: i32) -> Result<()> {
         self.only_shard = Some(shard);
 
@@ -274,6 +274,10 @@ impl Inventory {
             && let Some(manifest) = self.archive.read_manifest(&Manifest::name(shard))?
         {
             self.shards.insert(shard, manifest);
+        }
+
+        if !self.shards.contains_key(&shard) {
+            return Err(not_archived(shard));
         }
 
         let ClusterManifest { periods, points, uncut_shards, .. } = &mut self.cluster;

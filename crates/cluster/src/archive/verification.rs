@@ -17,13 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::settings::VerificationReport;
 
-/// The pause between two checks of a small archive, in intervals of its uploads.
-const CHECK_INTERVALS: f64 = 12.0;
-/// The pause grows by one interval for this many objects of a shard, because listing a thousand
-/// objects costs as much as one upload.
-const OBJECTS_PER_INTERVAL: f64 = 500.0;
-const MAX_PAUSE: Duration = Duration::from_secs(3600);
-/// The pause after an error, and the shortest one while objects are lost.
+/// The pause after an error.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long a command waits for a fresh check. The check of a large archive may take longer.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,7 +73,7 @@ impl Verifier {
 
             let pause = match result {
                 Ok(health) if health.shards.is_superset(&shards) => {
-                    pause_after(&health, interval, began.elapsed())
+                    health.next_check_in(interval, began.elapsed())
                 }
                 // A shard is missing, and its first upload may come at any moment.
                 Ok(_) => RETRY_PAUSE + began.elapsed(),
@@ -119,20 +113,6 @@ impl Verifier {
             sleep(result.unwrap_or(RETRY_PAUSE)).await;
         }
     }
-}
-
-/// Returns the pause after a check that took this long. It is short while the archive is damaged,
-/// so that a repair shows soon.
-fn pause_after(health: &Health, interval: Duration, took: Duration) -> Duration {
-    let by_size = interval.mul_f64(health.objects as f64 / OBJECTS_PER_INTERVAL);
-    let pause = if health.is_broken {
-        RETRY_PAUSE + took
-    } else if health.losses.is_empty() {
-        interval.mul_f64(CHECK_INTERVALS) + by_size
-    } else {
-        RETRY_PAUSE + took + by_size
-    };
-    pause.min(MAX_PAUSE)
 }
 
 impl VerificationReport {

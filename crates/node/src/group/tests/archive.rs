@@ -89,6 +89,28 @@ async fn a_missing_archive_is_a_fault_until_it_returns_or_a_new_one_is_asked_for
 }
 
 #[tokio::test]
+async fn objects_that_vanish_while_the_uploads_succeed_are_a_fault() {
+    let group = Group::new(1);
+    let url = archive_of(&group).await;
+    let archive = group.dir.path().join("archive");
+    let config = config(&group, 0).with_archive(&url).with_archive_interval(INTERVAL);
+    let node = Node::<Counters>::open(config.with_init(false)).await.unwrap();
+    node.create_restore_point("two").await.unwrap();
+
+    std::fs::remove_dir_all(archive.join("shards/0/state")).unwrap();
+    eventually_async("the lost snapshot is a fault", async || {
+        let trouble = NodeReport::of(&node.shared.local).trouble;
+        trouble.is_some_and(|trouble| trouble.contains("shards/0/state"))
+    })
+    .await;
+
+    for name in ["cluster-copy", "cluster"] {
+        std::fs::remove_file(archive.join(name)).unwrap();
+    }
+    wait_until_missing(&node).await;
+}
+
+#[tokio::test]
 async fn a_rebuilt_first_node_begins_no_archive_in_the_place_of_a_missing_one() {
     let group = Group::new(3);
     let url = |name| format!("file://{}/{name}", group.dir.path().display());
