@@ -36,7 +36,11 @@ pub(crate) fn check(config: &NodeConfig) -> Result<Option<u64>, Error> {
     let path = file(&config.data_dir);
     let recorded = match std::fs::read(&path) {
         Ok(text) => u64::from_str_radix(String::from_utf8_lossy(&text).trim_end(), 16).ok(),
-        Err(cause) if cause.kind() == NotFound => record_setting(config),
+        Err(cause) if cause.kind() == NotFound => match first_primary_start(&config.data_dir) {
+            Some(start) => record_setting(config, start),
+            // A node without a log has no data that could be mistaken, and proves nothing to others.
+            None => return Ok(None),
+        },
         Err(cause) => return Err(Error::file("cannot be read", &path, cause)),
     };
     if config.first_state().is_none_or(|wanted| recorded == Some(wanted)) {
@@ -55,23 +59,29 @@ pub(crate) fn check(config: &NodeConfig) -> Result<Option<u64>, Error> {
     ))
 }
 
-/// Records the first state of a node that has no file yet, and returns it.
-fn record_setting(config: &NodeConfig) -> Option<u64> {
-    let dir = &config.data_dir;
-    let origin = config.first_state().filter(|_| !has_begun_empty(dir));
+/// Records the first state of a node that has no file yet, and returns it. The oldest primary that it
+/// remembers has begun at `start`.
+fn record_setting(config: &NodeConfig, start: Lsn) -> Option<u64> {
+    let has_begun_empty = start < seeded_log_start(Lsn::ZERO);
+    let origin = config.first_state().filter(|_| !has_begun_empty);
+    if origin.is_some() {
+        tracing::warn!(
+            "this node has data already, so its `restore` or `import` has no effect; the group is \
+             taken to have begun with it"
+        );
+    }
 
     // A node has to start on a full disk too.
-    if let Err(error) = save(dir, origin) {
+    if let Err(error) = save(&config.data_dir, origin) {
         tracing::warn!(%error, "the group's first state is not recorded; the next start retries");
     }
     origin
 }
 
-/// Returns whether a primary has started where the log after an import or a restore cannot be.
-fn has_begun_empty(dir: &Path) -> bool {
+fn first_primary_start(dir: &Path) -> Option<Lsn> {
     // A replica that cannot be read is reported when it is opened.
-    let epochs = Replica::read_control(dir).map(|control| control.epochs).unwrap_or_default();
-    epochs.iter().any(|entry| entry.epoch.number > 0 && entry.start < seeded_log_start(Lsn::ZERO))
+    let epochs = Replica::read_control(dir).ok()?.epochs;
+    epochs.iter().find(|entry| entry.epoch.number > 0).map(|entry| entry.start)
 }
 
 /// Records the first state of the group that a node enters.
