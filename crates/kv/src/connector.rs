@@ -210,7 +210,7 @@ impl Connector {
         role: &str,
     ) -> Result<Arc<RpcConnection>, ServerError> {
         let first = self.next.load(Ordering::SeqCst);
-        let incompatible = &OnceLock::new();
+        let rejection = &OnceLock::new();
         let mut attempts = Vec::new();
         for step in 0..addresses.len() {
             let index = first.wrapping_add(step) % addresses.len();
@@ -219,9 +219,9 @@ impl Connector {
             attempts.push(async move {
                 match self.open(&target).await {
                     Ok(connection) => Ok((index, connection)),
-                    Err(cause) if cause.is_incompatible() => Err(incompatible
-                        .get_or_init(|| ServerError::at(role, address, cause))
-                        .clone()),
+                    Err(cause) if is_rejection(&cause) => {
+                        Err(rejection.get_or_init(|| ServerError::at(role, address, cause)).clone())
+                    }
                     Err(cause) => Err(ServerError::at(role, address, cause)),
                 }
             });
@@ -230,7 +230,7 @@ impl Connector {
         // The last error is often that of a standby, which says nothing about the cause.
         let connected = first_success(attempts, ServerError::NoAddress).await;
         let (index, connection) =
-            connected.map_err(|last| incompatible.get().cloned().unwrap_or(last))?;
+            connected.map_err(|last| rejection.get().cloned().unwrap_or(last))?;
         self.next.store(index, Ordering::SeqCst);
         Ok(connection)
     }
@@ -316,4 +316,10 @@ impl Connector {
 
         Err(last_error)
     }
+}
+
+/// Returns whether a server was reached, and could not talk to this client, as with another release or
+/// a revoked certificate.
+fn is_rejection(error: &RpcError) -> bool {
+    error.is_incompatible() || matches!(error, RpcError::Transport(_))
 }
