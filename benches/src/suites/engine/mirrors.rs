@@ -120,6 +120,8 @@ impl Layout {
         let dir = self.dir.join(index.to_string());
         let mut config = NodeConfig::new(dir, &self.peers[index], &self.peers);
         config.init = index == 0;
+        // The clients may starve the primary on a small machine, and a failover would end the run.
+        config.takeover = Duration::from_secs(5);
         Ok(Node::open_with_blocking(config, engine)?)
     }
 
