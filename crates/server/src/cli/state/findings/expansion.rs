@@ -4,6 +4,7 @@
 //! no outage, and the remedies for one, which give up data, do not apply. So this is the only
 //! finding about the new shards.
 
+use outrigger_cluster::internals::ArchiveReport;
 use outrigger_cluster::internals::admin::{ExpansionState, HostState, InstanceCondition};
 
 use super::Finding;
@@ -11,11 +12,15 @@ use super::evidence::Evidence;
 use super::wording::{WAIT, contents, list};
 use crate::cli::state::replicas::{Pair, ReplicaEntry};
 
+const STALLED: &str = "the expansion has stalled";
+
 impl Evidence<'_> {
     pub(super) fn stalled_expansion(&self) -> Option<Finding> {
         let expansion = self.state.expansion.as_ref()?;
         let awaited: Vec<_> = self.unused_pairs.iter().filter(|pair| !pair.is_ready()).collect();
-        let contents = contents(awaited.iter().copied())?;
+        let Some(contents) = contents(awaited.iter().copied()) else {
+            return self.stalled_by_archive(expansion);
+        };
         let replicas = awaited.iter().flat_map(|pair| &pair.replicas);
         let failed: Vec<_> = replicas.clone().filter(|replica| self.has_failed(replica)).collect();
         if failed.is_empty() {
@@ -29,13 +34,32 @@ impl Evidence<'_> {
         causes.sort();
         causes.dedup();
 
-        let what = "the expansion has stalled";
         let why = causes.join("; ");
         let mut effects = vec!["the old contents still have all data".to_owned()];
         if self.state.expansion_progress.is_some() {
             effects.push("requests wait only for rows that were just being handed over".to_owned());
         }
-        Some(Finding { effects, ..Finding::new(what, place, why, advice(expansion)) })
+        Some(Finding { effects, ..Finding::new(STALLED, place, why, advice(expansion)) })
+    }
+
+    /// Rows move only as far as the archive can follow them.
+    fn stalled_by_archive(&self, expansion: &ExpansionState) -> Option<Finding> {
+        let report = ArchiveReport::of(self.diagnostics)?;
+        let location = report.settings.location.as_ref()?;
+        let failure = report.archive_failure().filter(|failure| !failure.is_over)?;
+
+        // Some failures, such as those of the retention, delay no upload.
+        if report.age(report.uploaded_until()) <= report.settings.options.interval.saturating_mul(3)
+        {
+            return None;
+        }
+
+        let mut next = "remove the cause, and it goes on".to_owned();
+        if expansion.is_cancellable {
+            next.push_str(&format!("; or `outrigger operations cancel {}`", expansion.operation));
+        }
+        let why = format!("it waits for the archive: {}", failure.cause);
+        Some(Finding::new(STALLED, &location.url, why, next))
     }
 
     /// Returns whether a host is silent, and only has replicas that the expansion waits for.
