@@ -292,7 +292,7 @@ def a_new_generation_that_has_missed_a_failover_refuses_the_old_primary():
 def a_new_generation_goes_on_without_a_lost_server_when_it_is_told_to():
     group, a, b = protected()
     go_on_alone(group, group.mirror())
-    waiting = assert_refused(group, a, "run `outrigger-pg unfence`")
+    waiting = assert_refused(group, a, "run `outrigger-pg unfence --")
     group.ask("unfence")
     waiting.commit()
 

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod address;
+mod advice;
 #[cfg(feature = "programs")]
 mod config_file;
 #[cfg(feature = "programs")]
@@ -30,6 +31,7 @@ mod variable;
 pub use serde;
 
 pub use address::{Address, AddressList, Host, join_address, split_address};
+pub use advice::complete_commands;
 #[cfg(feature = "programs")]
 pub use config_file::{ConfigFile, parse_config, read_config};
 pub use duration::{parse_duration, parse_seconds};

@@ -1,34 +1,51 @@
 //! Makes each suggested command name the cluster that it is meant for.
-//!
-//! A message suggests a command in backticks, and knows nothing of how its reader names clusters.
-//! Many are worded by the coordinator. Typed as it stands, such a command would go to the current
-//! context, which may be production. So the options that lead to this cluster are added where
-//! text is printed.
 
+use outrigger_input::complete_commands;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-const PROGRAM: &str = "outrigger ";
+const PROGRAM: &str = "outrigger";
 /// The commands that take no cluster, or have its file as their argument.
 const WITHOUT_CLUSTER: &[&str] =
     &["agent", "backup restore", "cert", "context", "group", "init", "restore", "store", "wal"];
 
-/// The options that lead to the cluster of this command; empty if none are needed.
-static OPTIONS: Mutex<String> = Mutex::new(String::new());
+/// The commands that can open an archive by its URL.
+const WITH_ARCHIVE: &[&str] = &[
+    "backup delete",
+    "backup export",
+    "backup get",
+    "backup list",
+    "backup snapshot",
+    "backup verify",
+];
+
+/// The options that lead to what this command is about. Each is empty if none are needed.
+struct Target {
+    cluster: String,
+    archive: String,
+}
+
+static TARGET: Mutex<Target> =
+    Mutex::new(Target { cluster: String::new(), archive: String::new() });
 
 /// Sets the options that suggested commands get from now on.
 pub(crate) fn name_cluster(options: String) {
-    *OPTIONS.lock() = options;
+    TARGET.lock().cluster = options;
+}
+
+/// As [`name_cluster`], for an archive that was given by its URL, and may be that of any cluster.
+pub(crate) fn name_archive(options: String) {
+    *TARGET.lock() = Target { cluster: "--cluster NAME".to_owned(), archive: options };
 }
 
 /// Completes each command that a text has in backticks.
 pub(crate) fn complete(text: &str) -> String {
-    complete_with(text, &OPTIONS.lock())
+    complete_with(text, &TARGET.lock())
 }
 
 /// Completes a command that is printed by itself, to be pasted into a shell.
 pub(crate) fn command(line: &str) -> String {
-    command_with(line, &OPTIONS.lock())
+    command_with(line, &TARGET.lock())
 }
 
 /// Completes the commands in all strings of a value.
@@ -41,26 +58,19 @@ pub(crate) fn complete_json(value: &mut Value) {
     }
 }
 
-fn complete_with(text: &str, options: &str) -> String {
-    let mut completed = String::new();
-    let mut rest = text;
-    while let Some(start) = rest.find(&format!("`{PROGRAM}"))
-        && let (before, quoted) = rest.split_at(start + 1)
-        && let Some((line, after)) = quoted.split_once('`')
-    {
-        completed.push_str(&format!("{before}{}`", command_with(line, options)));
-        rest = after;
-    }
-    completed + rest
+fn complete_with(text: &str, target: &Target) -> String {
+    complete_commands(text, PROGRAM, |line| command_with(line, target))
 }
 
-fn command_with(line: &str, options: &str) -> String {
-    let arguments = line.strip_prefix(PROGRAM).unwrap_or_default();
-    let takes_none =
-        WITHOUT_CLUSTER.iter().any(|verb| format!("{arguments} ").starts_with(&format!("{verb} ")));
-    let names_one = arguments.split(' ').any(|word| matches!(word, "--cluster" | "--coordinator"));
+fn command_with(line: &str, Target { cluster, archive }: &Target) -> String {
+    let is_one_of = |verbs: &[&str]| {
+        verbs.iter().any(|verb| format!("{line} ").starts_with(&format!("{PROGRAM} {verb} ")))
+    };
+    let options = if is_one_of(WITH_ARCHIVE) && !archive.is_empty() { archive } else { cluster };
+    let names_one =
+        line.split(' ').any(|word| matches!(word, "--cluster" | "--coordinator" | "--from"));
 
-    if options.is_empty() || takes_none || names_one {
+    if options.is_empty() || is_one_of(WITHOUT_CLUSTER) || names_one {
         return line.to_owned();
     }
     format!("{line} {options}")
@@ -69,6 +79,20 @@ fn command_with(line: &str, options: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn complete_with(text: &str, cluster: &str) -> String {
+        super::complete_with(text, &Target { cluster: cluster.to_owned(), archive: String::new() })
+    }
+
+    #[test]
+    fn a_command_about_an_archive_that_was_given_by_its_url_names_that() {
+        let target =
+            Target { cluster: "--cluster NAME".into(), archive: "--from file:///a".into() };
+        assert_eq!(
+            super::complete_with("`outrigger backup delete x`, then `outrigger state`", &target),
+            "`outrigger backup delete x --from file:///a`, then `outrigger state --cluster NAME`"
+        );
+    }
 
     #[test]
     fn every_command_about_a_cluster_names_it_once() {

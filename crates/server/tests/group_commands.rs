@@ -47,7 +47,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let [first, second, third] = [0, 1, 2].map(|index| open(index, &peers[..3]));
     let empty = group(&["state"]);
     assert_eq!(empty.code, Some(1));
-    assert!(empty.out.contains("outrigger group init"), "{}", empty.out);
+    assert!(empty.out.contains("outrigger group init --peers "), "{}", empty.out);
     group(&["init"]).ok();
     wait_for_roles(["primary", "mirror", "witness"]);
     let again = group(&["init"]);

@@ -59,7 +59,7 @@ impl FollowSettings {
         if needed > shards {
             return Err(ArchiveError::NotRestorable(format!(
                 "the source was expanded to {needed} contents (shards); to keep following it, \
-                 expand this site to the same number with `outrigger expand`"
+                 expand this site to the same number with `outrigger expand FILE`"
             )));
         }
 

@@ -11,14 +11,15 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{ErrorKind, Write, stderr, stdout};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use outrigger::wal::Lsn;
-use outrigger_input::{Address, LogLevel, parse_path, unless_empty};
+use outrigger_input::{Address, LogLevel, complete_commands, parse_path, shell_word, unless_empty};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -30,13 +31,19 @@ use crate::log::{Fence, Mode, Order, Refusal};
 use crate::protocol::Obstacle;
 use crate::service::{self, Kind, Report, Request};
 
+const CONFIG_VARIABLE: &str = "OUTRIGGER_PG_CONFIG";
+const DEFAULT_CONFIG: &str = "/etc/outrigger-pg/node.toml";
+
+/// The options that lead to the group of this command, if a command without them would not.
+static GROUP_OPTIONS: OnceLock<String> = OnceLock::new();
+
 /// A synchronous standby for PostgreSQL that keeps only the log, so that a failover loses no commit
 #[derive(Parser)]
 #[command(name = "outrigger-pg", version)]
 struct Arguments {
     /// The file of a node. Commands take `peers` and `admin_tls` from it
-    #[arg(long, global = true, value_name = "FILE", env = unless_empty("OUTRIGGER_PG_CONFIG"))]
-    #[arg(default_value = "/etc/outrigger-pg/node.toml", value_parser = parse_path)]
+    #[arg(long, global = true, value_name = "FILE", env = unless_empty(CONFIG_VARIABLE))]
+    #[arg(default_value = DEFAULT_CONFIG, value_parser = parse_path)]
     config: PathBuf,
     /// The addresses of the nodes, for a command on a host without that file
     #[arg(long, global = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
@@ -93,7 +100,7 @@ pub fn main() -> ExitCode {
 
     // If standard error is closed, the exit code still tells the failure.
     let priority = LogReader::of(stderr()).prefix(tracing::Level::ERROR);
-    writeln!(stderr(), "{priority}outrigger-pg: {error:#}").ok();
+    writeln!(stderr(), "{priority}outrigger-pg: {}", name_group(&format!("{error:#}"))).ok();
     if error.is::<Interrupted>() {
         ExitCode::from(130)
     } else if error.is::<Refusal>() || error.is::<Obstacle>() {
@@ -125,6 +132,9 @@ fn run_on_runtime(arguments: Arguments) -> Result<Verdict> {
 
 async fn run(arguments: Arguments) -> Result<Verdict> {
     let Arguments { config, peers, tls, verb } = arguments;
+    if let Some(options) = group_options(&config, &peers) {
+        GROUP_OPTIONS.get_or_init(|| options);
+    }
     let group = || Group::new(&config, peers, tls);
 
     match verb {
@@ -247,9 +257,30 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
     ))
 }
 
+/// Returns the options that name the group, unless they are the defaults.
+fn group_options(config: &Path, peers: &[String]) -> Option<String> {
+    if !peers.is_empty() {
+        return Some(format!("--peers {}", shell_word(peers.join(","))));
+    }
+
+    let inherited = std::env::var_os(CONFIG_VARIABLE).filter(|path| !path.is_empty());
+    let default = PathBuf::from(inherited.unwrap_or_else(|| DEFAULT_CONFIG.into()));
+    (config != default).then(|| format!("--config {}", shell_word(config)))
+}
+
+/// Makes the commands that a text suggests go to the group of this one.
+fn name_group(text: &str) -> String {
+    match GROUP_OPTIONS.get() {
+        Some(options) => {
+            complete_commands(text, "outrigger-pg", |line| format!("{line} {options}"))
+        }
+        None => text.to_owned(),
+    }
+}
+
 /// Prints a line. A closed pipe must not stop a failover halfway, so errors are ignored.
 fn print_line(line: impl Display) {
-    writeln!(stdout(), "{line}").ok();
+    writeln!(stdout(), "{}", name_group(&line.to_string())).ok();
 }
 
 /// Prints the only result of a command, which has failed if that cannot be written.

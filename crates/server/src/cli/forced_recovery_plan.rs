@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_archive::{Location, Time};
+use outrigger_archive::Time;
 use outrigger_cluster::internals::{
     ArchiveLead, ContentRisk, ForcedRecoveryPlan, Instance, Survivor,
 };
-use outrigger_input::shell_word;
 use outrigger_wal::ShardId;
 
+use super::backup::archive_options;
 use super::page::{Cell, Label, Page, Row};
 use super::time::utc;
 use crate::advice;
@@ -116,7 +116,7 @@ pub(super) fn add_refill(page: &mut Page, plan: &ForcedRecoveryPlan) {
     let retention = plan.archive.options.retention();
     page.line(format!("archived rows stay restorable; the archive keeps {retention}"));
     if plan.is_key_value {
-        add_refill_commands(page, plan, &source_options(location));
+        add_refill_commands(page, plan, &archive_options(location));
     } else {
         page.line("`outrigger backup restore` gives your program a cluster to read them from");
     }
@@ -181,13 +181,4 @@ fn load_missing() -> String {
 fn export_command(source: &str, point: Option<Time>) -> String {
     let point = point.map_or("TIME".to_owned(), |point| point.to_string());
     format!("outrigger backup export {source} --to {point}")
-}
-
-/// Returns the options that open an archive, quoted for a shell.
-fn source_options(Location { url, key_file }: &Location) -> String {
-    let from = format!("--from {}", shell_word(url));
-    match key_file {
-        Some(file) => format!("{from} --key-file {}", shell_word(file)),
-        None => from,
-    }
 }

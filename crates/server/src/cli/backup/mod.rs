@@ -19,14 +19,14 @@ use outrigger_archive::internals::{Archive, Inventory};
 use outrigger_archive::{Location, Target};
 use outrigger_cluster::internals::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
 use outrigger_cluster::internals::{Relay, ask_coordinator};
-use outrigger_input::parse_path;
+use outrigger_input::{parse_path, shell_word};
 use outrigger_node::internals::build_runtime;
 
 pub(super) use self::url_option::UrlOption;
 use super::admin_client::{AdminClient, answer_error};
 use super::confirm::{Confirm, DryRun};
 use super::state::archive::verification_warning;
-use crate::{Error, Verdict};
+use crate::{Error, Verdict, advice};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Backup {
@@ -122,6 +122,15 @@ fn relay(client: &AdminClient, max_wait: Duration) -> Relay {
     }
 }
 
+/// Returns the options with which a command opens this archive.
+pub(super) fn archive_options(Location { url, key_file }: &Location) -> String {
+    let from = format!("--from {}", shell_word(url));
+    match key_file {
+        Some(file) => format!("{from} --key-file {}", shell_word(file)),
+        None => from,
+    }
+}
+
 impl Source {
     fn open(&self) -> Result<Archive, Error> {
         let Self { from, key_file, client } = self;
@@ -135,6 +144,9 @@ impl Source {
         }
 
         let location = Location { url, key_file: key_file.clone() };
+        if from.is_some() {
+            advice::name_archive(archive_options(&location));
+        }
         Ok(Archive::open_with_timeout(&location, client.timeouts.response())?)
     }
 

@@ -133,7 +133,9 @@ impl Promote {
 
         if let Some(cause) = failure.map(|failure| failure.cause.clone()).or(obstacle) {
             return Err(match count_unfollowed(&self.client).await {
-                Ok(commits @ 1..) => needs_force(format!("{cause}. {}", left_out(commits))),
+                Ok(commits @ 1..) => {
+                    needs_force(format!("{cause}. {}", left_out(commits, location)))
+                }
                 _ => needs_force(cause),
             });
         }
@@ -145,7 +147,7 @@ impl Promote {
         let unfollowed = count_unfollowed(&self.client).await.map_err(needs_force)?;
         if unfollowed > 0 {
             let cause = "the source was lost during an expansion, which this site cannot follow";
-            return Err(needs_force(format!("{cause}. {}", left_out(unfollowed))));
+            return Err(needs_force(format!("{cause}. {}", left_out(unfollowed, location))));
         }
 
         Ok(Promotion {
@@ -179,7 +181,7 @@ impl Promotion<'_> {
         }
 
         if self.unfollowed > 0 {
-            plan.line(left_out(self.unfollowed));
+            plan.line(left_out(self.unfollowed, self.location));
         }
 
         match self.source_stopped_at() {
@@ -303,11 +305,12 @@ fn needs_force(cause: impl std::fmt::Display) -> Error {
     Error::refused(format!("{cause}. --force promotes this site anyway, and may lose commits"))
 }
 
-fn left_out(commits: u64) -> String {
+fn left_out(commits: u64, source: &Location) -> String {
     let noun = if commits == 1 { "commit" } else { "commits" };
     format!(
-        "A promotion leaves out {commits} archived {noun}, which `outrigger backup restore` and \
-         `outrigger backup export` can read"
+        "A promotion leaves out {commits} archived {noun}, plus any in a gap of the archived log. \
+         `outrigger backup export --content N {}` reads the latest rows of a content",
+        super::archive_options(source)
     )
 }
 

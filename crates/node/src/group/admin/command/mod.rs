@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use outrigger_input::{Address, parse_path, unless_empty};
+use outrigger_input::{Address, complete_commands, parse_path, shell_word, unless_empty};
 use outrigger_wal::Lsn;
 
 use self::output::Answer;
@@ -23,6 +23,8 @@ use crate::process::build_runtime;
 use crate::state_machine::FailedCommand;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+const PEERS_VARIABLE: &str = "OUTRIGGER_PEERS";
+const DEFAULT_PEERS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 /// The subcommands that administer a group, for the command line of your own program. They are those
 /// of `outrigger group`, and [`NodeConfig::from_args`](crate::NodeConfig::from_args) has them too.
@@ -111,9 +113,9 @@ impl GroupCommand {
 #[non_exhaustive]
 pub struct GroupOptions {
     /// Addresses of one or more nodes; the others are found through them
-    #[arg(long, value_name = "HOST:PORT,...", env = unless_empty("OUTRIGGER_PEERS"))]
+    #[arg(long, value_name = "HOST:PORT,...", env = unless_empty(PEERS_VARIABLE))]
     #[arg(value_delimiter = ',')]
-    #[arg(global = true, default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
+    #[arg(global = true, default_value = DEFAULT_PEERS)]
     #[arg(value_parser = Address::parse_remote)]
     peers: Vec<String>,
     #[command(flatten)]
@@ -226,7 +228,7 @@ impl GroupOptions {
             json: self.json,
         };
         let verb = session.complete(self.verb)?;
-        let answer = match session.plan(&verb)? {
+        let mut answer = match session.plan(&verb)? {
             Some(plan) if self.dry_run => {
                 let plan = format!("plan: {plan}");
                 Answer { plan: plan.lines().map(str::to_owned).collect(), ..Answer::default() }
@@ -234,6 +236,9 @@ impl GroupOptions {
             _ => runtime.block_on(session.carry_out(verb))?,
         };
 
+        for message in answer.notes.iter_mut().chain(&mut answer.warnings) {
+            *message = session.name_group(message);
+        }
         if self.json {
             output::print(answer.json());
         } else {
@@ -254,19 +259,32 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
+    /// Adds the peers to each suggested command that would otherwise go to another group.
+    fn name_group(&self, text: &str) -> String {
+        let peers = self.peers.join(",");
+        let inherited = std::env::var(PEERS_VARIABLE).ok().filter(|peers| !peers.is_empty());
+        if peers == inherited.as_deref().unwrap_or(DEFAULT_PEERS) {
+            return text.to_owned();
+        }
+        complete_commands(text, self.program, |line| {
+            format!("{line} --peers {}", shell_word(&peers))
+        })
+    }
+
     /// Fills in what the administrator has left open, and refuses what lacks their consent.
     fn complete(&self, verb: Verb) -> Result<Verb, Error> {
         match verb {
             Verb::Switchover { to: None } => match self.state.mirror_in_sync() {
                 Some(mirror) => Ok(Verb::Switchover { to: Some(mirror.to_owned()) }),
-                None => Err(Error::refused(format!(
-                    "no mirror is in sync; see `{} state`",
-                    self.program
-                ))),
+                None => {
+                    let refusal = format!("no mirror is in sync; see `{} state`", self.program);
+                    Err(Error::refused(self.name_group(&refusal)))
+                }
             },
             Verb::ForcePrimary { accept_data_loss: false, .. } => {
                 if !self.json {
-                    output::print(state::describe(&self.state, self.program).text());
+                    let description = state::describe(&self.state, self.program).text();
+                    output::print(self.name_group(&description));
                 }
                 Err(Error::refused(
                     "the writes that only the lost nodes have acknowledged would be lost; make \
