@@ -25,6 +25,8 @@ pub(super) struct ComparisonTimer {
     began: Micros,
     /// Whether the mirrors have differed since this node last hashed its own state.
     do_mirrors_differ: bool,
+    /// Whether the mirrors have agreed since the last comparison after a snapshot was asked for.
+    have_mirrors_agreed: bool,
 }
 
 impl NodeCore {
@@ -57,6 +59,13 @@ impl NodeCore {
             open.comparison_timer.due = self.now;
             open.comparison_timer.do_mirrors_differ = true;
         }
+    }
+
+    /// Sets whether the mirrors have agreed for the latest snapshot, and returns the earlier value.
+    pub(super) fn replace_mirrors_agreed(&mut self, have_agreed: bool) -> bool {
+        self.open_replica.as_mut().is_some_and(|open| {
+            std::mem::replace(&mut open.comparison_timer.have_mirrors_agreed, have_agreed)
+        })
     }
 
     pub(super) fn do_mirrors_differ(&self) -> bool {

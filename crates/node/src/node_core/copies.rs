@@ -36,7 +36,8 @@ pub enum CopyPurpose {
     Confirmation(InstanceId),
     /// Compares all replicas. The response is [`Response::Compared`].
     Comparison,
-    /// The same, but it is left out if the mirrors were compared for that snapshot.
+    /// The same, but a primary whose clones are slow compares only its mirrors, and only if it has
+    /// not done so for that snapshot.
     ComparisonAfterSnapshot,
 }
 
@@ -306,7 +307,10 @@ impl NodeCore {
     fn delegate_copy(&mut self, id: RequestId, mirror: RpcTarget) {
         match self.copy_request(id).map(|request| request.purpose) {
             Some(CopyPurpose::Snapshot) => self.respond(id, Response::FetchFrom(mirror)),
-            Some(CopyPurpose::ComparisonAfterSnapshot) => self.respond(id, Response::Done),
+            // The primary may have cloned its own state for the snapshot, and compared nothing.
+            Some(CopyPurpose::ComparisonAfterSnapshot) if self.replace_mirrors_agreed(false) => {
+                self.respond(id, Response::Done);
+            }
             _ => self.poll_copy(id, Stage::BeforeRound),
         }
     }
@@ -341,6 +345,10 @@ impl NodeCore {
         self.actions.push(Action::Replica(ReplicaOrder::Announce(hash)));
         match purpose {
             CopyPurpose::Comparison => self.poll_copy(id, Stage::BeforeLeaving { at: hash.at }),
+            CopyPurpose::Confirmation(_) => {
+                self.replace_mirrors_agreed(true);
+                self.respond(id, Response::Done);
+            }
             _ => self.respond(id, Response::Done),
         }
     }

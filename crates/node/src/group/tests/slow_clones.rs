@@ -14,6 +14,7 @@ use super::{Group, wait_for_status};
 use crate::Readiness;
 use crate::group::admin::group_state::GroupState;
 use crate::group::{Node, NodeRole};
+use crate::node_core::{CopyPurpose, Request};
 use crate::state_machine::{MachineStore, StateMachine};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -125,6 +126,21 @@ async fn the_snapshot_of_a_mirror_that_no_majority_confirms_is_not_taken() {
     nodes[0].take_snapshot().await.unwrap();
 
     assert_eq!(saved_by_primary(group.dir.path()), (2, 0));
+    for mirror in &nodes[1..] {
+        wait_for_status(mirror, |it| it.state_mismatch.is_some()).await;
+    }
+}
+
+/// A primary clones its own state if a mirror lags at that moment.
+#[tokio::test]
+async fn a_snapshot_for_which_the_mirrors_were_not_compared_is_followed_by_their_comparison() {
+    let group = Group::new(3);
+    let nodes = open(&group).await;
+    set_flaw(&nodes[1], 1).await;
+    set_flaw(&nodes[2], 2).await;
+
+    let request = Request::Copy(CopyPurpose::ComparisonAfterSnapshot);
+    nodes[0].shared.local.inbox.request(request).await;
     for mirror in &nodes[1..] {
         wait_for_status(mirror, |it| it.state_mismatch.is_some()).await;
     }
