@@ -64,13 +64,6 @@ pub enum WriteError {
          begin a new session"
     )]
     SessionEnded,
-    /// Another command has already taken effect under the name of this write. This one has had no
-    /// effect, and needs a sequence number of its own.
-    #[error(
-        "the command has had no effect, because its session and sequence number were used for \
-         another command; give each command a new sequence number"
-    )]
-    NameReused,
     /// The command would not reach `apply` as it was written: the encoding would alter it, it is
     /// nested too deeply, or the primary cannot decode it. Nothing was written, and
     /// repeating the write does not help. `serde_json::Value`, untagged enums, and flattened or
@@ -116,6 +109,13 @@ pub enum WriteError {
     /// The epoch of a `PrimaryGuard` is over. Nothing was written.
     #[error("nothing was written: the epoch of this guard has ended")]
     EpochEnded,
+    /// Another command has already taken effect under the name of this write. This one has had no
+    /// effect, and needs a sequence number of its own.
+    #[error(
+        "the command has had no effect, because its session and sequence number were used for \
+         another command; give each command a new sequence number"
+    )]
+    NameReused,
 }
 
 /// The bytes of a command or a reply that fit into one message between nodes.
