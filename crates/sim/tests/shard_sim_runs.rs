@@ -69,6 +69,13 @@ fn a_candidate_that_has_given_way_replaces_its_rival_when_that_dies() {
 
 #[test]
 #[ignore = "slow"]
+fn a_claim_for_one_local_migration_does_not_count_for_the_next() {
+    let summary = Runner::new(Suite::Group).run_seeds(109_202_569..109_202_570, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);

@@ -169,6 +169,12 @@ impl NodeCore {
     }
 
     pub(super) fn watch_schema(&mut self) {
+        // The work may vanish with the next migration. The others see no claim then, so it must not
+        // count for later work.
+        if self.turn().is_none() {
+            self.set_claim(false);
+        }
+
         if self.has_schema_questions() && !self.tasks.is_waiting(Task::Schema) {
             self.tasks.sleep_until(Task::Schema, self.now);
         }
