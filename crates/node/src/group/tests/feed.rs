@@ -1,10 +1,13 @@
 //! Where a change feed can start, the times that it gives, and the feed of an engine.
 
 use std::pin::pin;
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
+use parking_lot::Mutex;
 
 use super::Group;
 use super::api::{EMPTY, config, is_pending, open, replica, start};
@@ -87,11 +90,28 @@ async fn a_feed_starts_only_at_a_boundary_and_gives_the_time_of_each_command() {
 }
 
 #[tokio::test]
+async fn a_feed_gives_the_time_that_apply_saw_after_the_clock_has_gone_back() {
+    let group = Group::new(1);
+    let clock = Arc::new(Mutex::new(SystemTime::now()));
+    let clock_of_node = Arc::clone(&clock);
+    let node = open(config(&group, 0).with_clock(move || *clock_of_node.lock())).await;
+
+    let (first, _, first_time) = node.write(EMPTY).await.unwrap();
+    node.read(ReadLevel::Linearizable, |_| ()).await.unwrap();
+    *clock.lock() -= Duration::from_secs(60);
+    let (second, _, second_time) = node.write(EMPTY).await.unwrap();
+    assert_eq!(second_time, first_time);
+
+    let mut feed = node.subscribe(Lsn(first));
+    assert_eq!((feed.recv().await.unwrap().0, feed.time()), (Lsn(second), Some(second_time)));
+}
+
+#[tokio::test]
 async fn the_feed_of_an_engine_has_its_records_whole() {
     let group = Group::new(1);
     let engine = Ledger::engine(Leak::Nowhere);
     let node = Node::<Engine<Ledger>>::open_with(config(&group, 0), engine).await.unwrap();
-    let before = SystemTime::now() - std::time::Duration::from_micros(1);
+    let before = SystemTime::now() - Duration::from_micros(1);
     let primary = node.primary().await.unwrap();
     let mut feed = node.subscribe(Lsn::ZERO);
 

@@ -153,6 +153,21 @@ async fn the_limit_is_reported_before_it_costs_the_oldest_messages() {
 }
 
 #[tokio::test]
+async fn log_that_retain_bytes_keeps_is_not_reported_as_beyond_a_lower_limit() {
+    let group = Group::new(1);
+    let mut config = config(&group, 0);
+    config.settings.slot_max_bytes = 16 * MIB;
+    config.settings.retain_bytes = 64 * MIB;
+    let node = Node::<Topic>::open(config).await.unwrap();
+
+    let position = node.write(Command::Consume(Some(Lsn::ZERO))).await.unwrap();
+    let messages = publish(&node, 22).await;
+    node.take_snapshot().await.unwrap();
+    assert_delivers(&node, position, &messages).await;
+    assert_eq!(node.status().borrow().retention, None);
+}
+
+#[tokio::test]
 async fn an_engine_retains_log() {
     let group = Group::new(1);
     let engine = Ledger::engine(Leak::Nowhere);

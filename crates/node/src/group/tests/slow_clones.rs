@@ -30,12 +30,16 @@ struct Large {
     applied_here: u64,
     #[serde(skip)]
     clones: AtomicU64,
+    /// How much longer the next clone takes.
+    #[serde(skip)]
+    stall_seconds: AtomicU64,
 }
 
 impl Clone for Large {
     fn clone(&self) -> Self {
         self.clones.fetch_add(1, Relaxed);
-        std::thread::sleep(Duration::from_millis(30));
+        let stall = Duration::from_secs(self.stall_seconds.swap(0, Relaxed));
+        std::thread::sleep(Duration::from_millis(30) + stall);
         let flaw = self.flaw.load(Relaxed).into();
         Self { text: self.text.clone(), commands: self.commands, flaw, ..Self::default() }
     }
@@ -113,6 +117,34 @@ async fn a_primary_takes_the_snapshot_of_a_mirror_and_applies_each_command_once(
     for node in &nodes {
         let applied_here = node.read(ReadLevel::Linearizable, |state| state.applied_here).await;
         assert_eq!(applied_here, Ok(commands));
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_primary_waits_beyond_the_write_timeout_for_mirrors_that_are_cloning() {
+    let group = Group::new(3);
+    let config =
+        |at| (without_failover(&group, at).with_write_timeout(Duration::from_secs(10)), ());
+    let nodes = open_all::<Large>(config).await;
+    nodes[0].write("x".to_owned()).await.unwrap();
+
+    let mut stalled = Vec::new();
+    for mirror in nodes[1..].iter().cloned() {
+        let stall = |state: &Large| state.stall_seconds.store(25, Relaxed);
+        mirror.read(ReadLevel::Linearizable, stall).await.unwrap();
+        stalled.push(tokio::spawn(async move { mirror.take_snapshot().await }));
+    }
+    for mirror in &nodes[1..] {
+        let member = mirror.shared.local.member().unwrap();
+        eventually_async("the mirror is cloning", async || member.is_store_busy()).await;
+    }
+
+    nodes[0].take_snapshot().await.unwrap();
+    assert_eq!(saved_by_primary(group.dir.path()), (1, 0));
+    assert_eq!(nodes[0].read(ReadLevel::Local, |state| state.clones.load(Relaxed)).await, Ok(0));
+    for snapshot in stalled {
+        snapshot.await.unwrap().unwrap();
     }
 }
 
