@@ -455,7 +455,8 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// On success the store has been dropped, and the directory can be opened again. A `copy_to` or
     /// `verify` that is under way is not awaited: it keeps its database open until it or the process
-    /// ends, and [`Node::open`] waits for it.
+    /// ends, and [`Node::open`] waits for it. Commands that wait for a slow read are applied at the
+    /// next start.
     ///
     /// # Errors
     /// - [`ErrorKind::InUse`] if a read, a transaction or an import is still under way after

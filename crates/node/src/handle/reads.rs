@@ -21,8 +21,8 @@ impl<S: ReplicatedState> StateHandle<S> {
     /// Waits until the local state is as recent as `level` requires, and calls `look` with it.
     ///
     /// In a group, every level works on any node with data, and waits through a failover. In a
-    /// cluster, a linearizable read needs the primary. If `look` is slow, commands go on with a
-    /// clone of a state in memory, unless it has a clone already.
+    /// cluster, a linearizable read needs the primary. With a state in memory, commands wait while
+    /// `look` runs, and later reads wait for them. For long work, return a clone of what you need.
     ///
     /// If the store [runs ahead](outrigger_replica::StateStore::runs_ahead), `look` may see changes
     /// that are not committed yet. Its result is then returned only once they are.
@@ -68,6 +68,7 @@ impl<S: ReplicatedState> StateHandle<S> {
         let mut outcome = Some(Err(look));
         self.owner.lend_for_local_read(&mut |state| {
             if state.has_caught_up()
+                && state.replica.wait_for_read().is_none()
                 && let Some(reader) = S::reader(&state.store, &state.replica)
                 && let Some(Err(look)) = outcome.take()
             {
@@ -78,7 +79,8 @@ impl<S: ReplicatedState> StateHandle<S> {
     }
 
     /// As [`Self::read`], but calls `look` on one of Tokio's threads for blocking work. Use it for
-    /// a state on disk, and for any read that takes long.
+    /// a state on disk, and for any read that takes long. Commands of a state in memory wait for it
+    /// all the same.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -144,8 +146,22 @@ impl<S: ReplicatedState> StateHandle<S> {
             return Err(too_many_reads());
         }
 
-        let mut readable =
-            pin!(async { owner.readable(level, Instant::now() + owner.timeout()).await });
+        let mut readable = pin!(async {
+            let deadline = Instant::now() + owner.timeout();
+            let readable = owner.readable(level, deadline).await?;
+            let Some(wait) = readable.state.replica.wait_for_read() else { return Ok(readable) };
+
+            // Reads that follow each other would otherwise keep commands waiting for ever.
+            let replica = readable.state.replica.clone();
+            drop(readable);
+            while replica.wait_for_read() == Some(wait) {
+                if Instant::now() >= deadline {
+                    return Err(behind_slow_read());
+                }
+                sleep_until(deadline.min(Instant::now() + reads.retry_interval())).await;
+            }
+            owner.readable(level, deadline).await
+        });
         let mut permit = None;
         let counted = std::future::poll_fn(|context| {
             let polled = readable.as_mut().poll(context);
@@ -156,6 +172,11 @@ impl<S: ReplicatedState> StateHandle<S> {
         });
         on_runtime(owner.runtime(), counted).await
     }
+}
+
+fn behind_slow_read() -> Error {
+    Error::new(ErrorKind::Timeout, "commands wait for a slow read, and this read waits for them")
+        .with_advice("let a long read return a clone of what it needs, and work on that")
 }
 
 fn too_many_reads() -> Error {

@@ -1,11 +1,11 @@
-//! Tests that an in-memory state has at most one clone at a time, that no clone is trusted, and that
-//! snapshot verification never decodes a large map as a whole.
+//! Tests that an in-memory state has at most one clone at a time, that no clone is trusted or takes
+//! its place, and that snapshot verification never decodes a large map as a whole.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 
-use outrigger_replica::StateStore;
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_testkit::eventually;
 use outrigger_wal::{Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
@@ -42,9 +42,13 @@ impl<const TEST: usize> Drop for Counted<TEST> {
 }
 
 fn apply<S: StateMachine<Command = ()>>(store: &MachineStore<S>) {
+    try_apply(store).unwrap();
+}
+
+fn try_apply<S: StateMachine<Command = ()>>(store: &MachineStore<S>) -> Result<(), StoreError> {
     let body = store.replies.prepare::<()>(None, Stamp::default(), &[]).unwrap().1.into();
     let lsn = store.applied();
-    store.apply(&[Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }]).unwrap();
+    store.apply(&[Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }])
 }
 
 fn fingerprint(store: &impl StateStore) -> u64 {
@@ -70,37 +74,23 @@ fn readers_snapshots_and_fingerprints_all_finish_with_one_clone_between_them() {
     apply(store);
 
     std::thread::scope(|scope| {
-        // The read lasts until what this returns is dropped.
-        let begin_read = || {
-            let (reading, is_reading) = mpsc::channel();
-            let (release, released) = mpsc::channel::<()>();
-            scope.spawn(move || store.read(|_| (reading.send(()), released.recv())));
-            is_reading.recv().unwrap();
-            release
-        };
+        let (reading, is_reading) = mpsc::channel();
+        let (release, released) = mpsc::channel::<()>();
+        scope.spawn(move || store.read(|_| (reading.send(()), released.recv())));
+        is_reading.recv().unwrap();
 
-        let reader = begin_read();
-        apply(store);
-        assert_eq!(ALIVE[0].load(SeqCst), 2, "the reader has the one clone");
-        assert!(store.is_busy());
+        let before = fingerprint(store);
+        assert_eq!(try_apply(store), Err(StoreError::BeingRead));
+        assert_eq!(ALIVE[0].load(SeqCst), 1, "no clone has taken the place of the state");
 
-        let snapshot = scope.spawn(|| store.checkpoint());
-        eventually("the snapshot waits for its turn", || store.maintenance.is_running());
-        let without_clone = fingerprint(store);
-        drop(reader);
-        assert_eq!(snapshot.join().unwrap(), Ok(Lsn(20)));
-        assert_eq!(fingerprint(store), without_clone);
+        // Only the command waits.
+        assert_eq!(store.checkpoint(), Ok(Lsn(10)));
+        assert_eq!(fingerprint(store), before);
 
-        // A command leaves a second reader behind once the first has given up its clone.
-        let first = begin_read();
-        apply(store);
-        let _second = begin_read();
-        let command = scope.spawn(|| apply(store));
-        eventually("the command waits for a reader", || store.maintenance.is_running());
-        assert_eq!(store.applied(), Lsn(30));
-        drop(first);
-        command.join().unwrap();
-        assert_ne!(fingerprint(store), without_clone);
+        drop(release);
+        eventually("the read has ended", || try_apply(store));
+        assert_eq!(store.checkpoint(), Ok(Lsn(20)));
+        assert_ne!(fingerprint(store), before);
     });
 
     assert_eq!(PEAK[0].load(SeqCst), 2);

@@ -9,7 +9,6 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Write};
-use std::marker::PhantomData;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -17,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
 use outrigger_wal::{DiskError, Lsn, Record};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::clone_thread::CloneThread;
@@ -30,7 +29,7 @@ use super::snapshot_file::{Checked, SnapshotFile};
 use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore, StickyError};
 use super::{CommandCodec, ReplicatedState, StateMachine, large_map};
 
-/// How long commands wait for readers at least, before they go on with a clone of the state.
+/// How long commands wait inside the store for a read, before they report it as slow.
 const READER_PATIENCE: Duration = Duration::from_millis(10);
 /// Writers should not wait longer than this for a clone.
 const SLOW_CLONE: Duration = Duration::from_millis(20);
@@ -59,8 +58,8 @@ pub(crate) type FetchSnapshot<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result
 
 /// A [`StateStore`](outrigger_replica::StateStore) that holds a [`StateMachine`] in memory.
 ///
-/// At most one clone of the state exists at a time, whether for a snapshot, for a fingerprint or
-/// for a slow reader.
+/// Commands and reads use the one value that the store was opened with. At most one clone of it
+/// exists at a time, for a snapshot or for a fingerprint.
 pub(crate) type MachineStore<S> = SnapshotStore<InMemory<S>>;
 
 /// The state, as it is encoded into snapshots.
@@ -71,19 +70,14 @@ pub(super) struct State<S> {
 }
 
 pub struct InMemory<S> {
+    /// Locked after the store's [`Live`]. Reads keep only this lock, so that a slow one does not
+    /// keep other callers out of the store.
+    machine: Arc<RwLock<S>>,
     file: Arc<SnapshotFile>,
     clones: CloneThread,
     /// How many of the latest clones were slow.
     slow_clones: Arc<AtomicU32>,
     mirrors: OnceLock<Box<dyn MirrorSnapshots>>,
-    machine: PhantomData<fn() -> S>,
-}
-
-pub struct Current<S> {
-    /// Readers keep only this lock, so that a slow one can be left behind with the old state.
-    machine: Arc<RwLock<S>>,
-    /// How long the latest clone for that purpose took.
-    clone_time: Duration,
 }
 
 impl<S: StateMachine> MachineStore<S> {
@@ -97,15 +91,13 @@ impl<S: StateMachine> MachineStore<S> {
         let (checked, State { machine, history }) = file.load()?.unwrap_or_default();
 
         let kind = InMemory {
+            machine: Arc::new(RwLock::new(machine)),
             file,
             clones: CloneThread::start()?,
             slow_clones: Arc::default(),
             mirrors: OnceLock::new(),
-            machine: PhantomData,
         };
-        let machine = Arc::new(RwLock::new(machine));
-        let current = Current { machine, clone_time: Duration::ZERO };
-        Self::new(kind, current, history, saved(checked), layouts)
+        Self::new(kind, (), history, saved(checked), layouts)
     }
 
     /// Calls `look` with the current state, which contains committed commands only.
@@ -116,8 +108,7 @@ impl<S: StateMachine> MachineStore<S> {
         let live = self.live.read();
         self.failure.check()?;
 
-        let machine = Arc::clone(&live.value.machine);
-        let machine = machine.read();
+        let machine = self.kind.machine.read();
         drop(live);
         Ok(look(&machine))
     }
@@ -125,7 +116,7 @@ impl<S: StateMachine> MachineStore<S> {
     /// Changes the state behind the log's back.
     #[cfg(test)]
     pub(crate) fn tamper(&self, change: impl FnOnce(&mut S)) {
-        change(&mut self.live.write().value.machine.write());
+        change(&mut self.kind.machine.write());
     }
 
     /// Saves the state in the CBOR file `from` as the snapshot at `at` in `dir`.
@@ -167,7 +158,8 @@ impl<S: StateMachine> ClonedStore for MachineStore<S> {
 
 /// What the [`CloneThread`] needs of a store.
 struct CloneSource<S> {
-    live: Arc<RwLock<Live<Current<S>>>>,
+    live: Arc<RwLock<Live<()>>>,
+    machine: Arc<RwLock<S>>,
     failure: StickyError,
     slow_clones: Arc<AtomicU32>,
 }
@@ -183,6 +175,7 @@ impl<S: StateMachine> CloneSource<S> {
     fn of(store: &MachineStore<S>) -> Self {
         Self {
             live: Arc::clone(&store.live),
+            machine: Arc::clone(&store.kind.machine),
             failure: store.failure.clone(),
             slow_clones: Arc::clone(&store.kind.slow_clones),
         }
@@ -195,7 +188,7 @@ impl<S: StateMachine> CloneSource<S> {
         // It counts as slow until it is done, for whoever asks meanwhile.
         self.slow_clones.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
-        let original = live.value.machine.read();
+        let original = self.machine.read();
         let outline = outline(&*original)?;
         let machine = original.clone();
         let Progress { history, applied } = live.progress.clone();
@@ -227,17 +220,21 @@ impl<S: StateMachine> CloneSource<S> {
         self.failure.check()?;
 
         let Progress { history, applied } = live.progress.clone();
-        let state = State { machine: LockedMachine(live), history };
+        let state =
+            State { machine: LockedMachine { machine: &self.machine, _live: live }, history };
         file.save_as::<State<S>>(applied, state, &|_| true)
     }
 }
 
 /// Encodes as the live state, to which no command is applied until this is dropped.
-struct LockedMachine<'a, S>(RwLockReadGuard<'a, Live<Current<S>>>);
+struct LockedMachine<'a, S> {
+    machine: &'a RwLock<S>,
+    _live: RwLockReadGuard<'a, Live<()>>,
+}
 
 impl<S: Serialize> Serialize for LockedMachine<'_, S> {
     fn serialize<T: Serializer>(&self, serializer: T) -> Result<T::Ok, T::Error> {
-        self.0.value.machine.read().serialize(serializer)
+        self.machine.read().serialize(serializer)
     }
 }
 
@@ -277,9 +274,9 @@ impl<S: StateMachine> InMemory<S> {
     /// Returns the job that hashes the entries of the large maps, for which commands do not wait.
     fn job_with_entries(
         store: &MachineStore<S>,
-        machine: &Arc<RwLock<S>>,
         outline: u64,
     ) -> Result<FingerprintJob, StoreError> {
+        let machine = &store.kind.machine;
         let original = Arc::clone(machine);
         let (cloned, has_cloned) = mpsc::channel();
         let hashing = store.kind.clones.try_start(move || {
@@ -290,7 +287,7 @@ impl<S: StateMachine> InMemory<S> {
 
         let Some(hashing) = hashing else {
             // Commands wait for this pass, which is shorter than a snapshot. If the round were left
-            // out instead, a replica with slow readers or long snapshots might never be compared.
+            // out instead, a replica with long snapshots might never be compared.
             return Ok(job_of(outline ^ hash_entries(&*machine.read())?));
         };
 
@@ -298,66 +295,27 @@ impl<S: StateMachine> InMemory<S> {
         has_cloned.recv().ok();
         Ok(FingerprintJob::new(move |hasher| hasher.add((outline ^ hashing.wait()?).to_le_bytes())))
     }
-
-    /// Makes sure that nobody reads the live state, by waiting or by going on with a clone. Waiting
-    /// is cheaper until it has taken as long as a clone, and is all that is left while there is one.
-    fn leave_readers(
-        &self,
-        live: &mut RwLockWriteGuard<'_, Live<Current<S>>>,
-    ) -> Result<(), StoreError> {
-        let mut patience = live.value.clone_time.max(READER_PATIENCE);
-        while live.value.machine.try_write_for(patience).is_none() {
-            let began = Instant::now();
-            let old = Arc::clone(&live.value.machine);
-
-            // The clone travels beside the channel, because a channel for each type of state takes
-            // long to compile.
-            let slot = Arc::new(Mutex::new(None));
-            let slot_of_job = Arc::clone(&slot);
-            let (cloned, has_cloned) = mpsc::channel();
-            let job = self.clones.try_start(move || {
-                *slot_of_job.lock() = Some(old.read().clone());
-                cloned.send(()).ok();
-
-                // The old state counts as the clone until its last reader has left.
-                drop(std::mem::take(&mut *old.write()));
-                Ok(())
-            });
-
-            if let Some(job) = job {
-                has_cloned.recv().ok();
-                let Some(clone) = slot.lock().take() else { return job.wait() };
-                live.value.machine = Arc::new(RwLock::new(clone));
-                live.value.clone_time = began.elapsed();
-            } else {
-                // The thread's job may be a snapshot that waits for this lock. New readers get in
-                // with it, so the patience grows until it outlasts them.
-                RwLockWriteGuard::bump(live);
-                patience = patience.saturating_mul(2);
-            }
-        }
-        Ok(())
-    }
 }
 
 impl<S: StateMachine> MachineKind for InMemory<S> {
     type Command = S::Command;
     type Reply = S::Reply;
-    type Value = Current<S>;
+    type Value = ();
 
     const CODEC: CommandCodec<S::Command, S::Reply> = <S as ReplicatedState>::CODEC;
 
     fn apply<'a>(
         store: &MachineStore<S>,
-        live: &mut RwLockWriteGuard<'_, Live<Current<S>>>,
+        live: &mut RwLockWriteGuard<'_, Live<()>>,
         batches: impl Iterator<Item = &'a [Record]>,
     ) -> Result<(), StoreError> {
-        store.maintenance.run(|| store.kind.leave_readers(live))?;
+        // If commands went on with a clone, the duration of a read would decide whether they lose
+        // what `Clone` leaves out, and whether shared contents change under the reader.
+        let machine = store.kind.machine.try_write_for(READER_PATIENCE);
+        let mut machine = machine.ok_or(StoreError::BeingRead)?;
 
-        let Live { value, progress } = &mut **live;
-        let mut machine = value.machine.write();
         for batch in batches {
-            store.apply_batch(progress, batch, |command| Ok(machine.apply(command)))?;
+            store.apply_batch(&mut live.progress, batch, |command| Ok(machine.apply(command)))?;
         }
         Ok(())
     }
@@ -377,23 +335,23 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
     /// harmlessly in the order of a `HashMap`.
     fn fingerprint(store: &MachineStore<S>) -> Result<Option<FingerprintJob>, StoreError> {
         store.failure.check()?;
-        let live = store.live.read();
-        let machine = &live.value.machine;
+        let _live = store.live.read();
+        let machine = &store.kind.machine;
 
         store.maintenance.run(|| {
             let (outline, has_large_maps) =
                 large_map::without_entries(StandIn::Length, || fingerprint(&*machine.read()));
             let outline = outline.map_err(StoreError::other)?;
             if has_large_maps {
-                Self::job_with_entries(store, machine, outline).map(Some)
+                Self::job_with_entries(store, outline).map(Some)
             } else {
                 Ok(Some(job_of(outline)))
             }
         })
     }
 
-    fn retain_from(_: &MachineStore<S>, value: &Current<S>) -> Option<Lsn> {
-        value.machine.read().retain_from()
+    fn retain_from(store: &MachineStore<S>, (): &()) -> Option<Lsn> {
+        store.kind.machine.read().retain_from()
     }
 
     fn share(&self) -> Result<Option<Snapshot>, StoreError> {

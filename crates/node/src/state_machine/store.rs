@@ -38,8 +38,8 @@ pub trait MachineKind: Send + Sync + Sized + 'static {
         Ok(())
     }
 
-    /// Applies batches that are valid and new. A shortage must leave everything unchanged, and any
-    /// other error makes the store unusable.
+    /// Applies batches that are valid and new. A shortage or a slow read must leave everything
+    /// unchanged, and any other error makes the store unusable.
     fn apply<'a>(
         store: &SnapshotStore<Self>,
         live: &mut RwLockWriteGuard<'_, Live<Self::Value>>,
@@ -221,6 +221,7 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
 
         let batches = batches(run, live.progress.applied)?;
         let result = match K::apply(self, &mut live, batches) {
+            Err(StoreError::BeingRead) => Err(StoreError::BeingRead),
             Err(error) if error.shortage().is_none() => Err(self.failure.set(error)),
             result => result,
         };

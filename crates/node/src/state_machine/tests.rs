@@ -165,16 +165,18 @@ fn a_panic_fails_the_store_and_names_the_record() {
 }
 
 #[test]
-fn commands_are_applied_during_a_read_which_keeps_its_state() {
+fn a_command_that_meets_a_slow_read_changes_nothing_and_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let store = MachineStore::<Accounts>::open(dir.path()).unwrap();
     write(&store, 10, None, &Command::Set(1, 1)).unwrap();
 
     let seen = store.read(|accounts| {
-        assert_eq!(write(&store, 20, None, &Command::Add(1, 1)), Ok(Some(WriteReply::Reply(2))));
+        assert_eq!(write(&store, 20, None, &Command::Add(1, 1)), Err(StoreError::BeingRead));
         accounts.0[&1]
     });
-    assert_eq!((seen, store.read(|accounts| accounts.0[&1])), (Ok(1), Ok(2)));
+    assert_eq!(seen, Ok(1));
+    assert_eq!(write(&store, 20, None, &Command::Add(1, 1)), Ok(Some(WriteReply::Reply(2))));
+    assert_eq!(store.read(|accounts| accounts.0[&1]), Ok(2));
 }
 
 /// The next release of [`Accounts`], with another reply.
@@ -312,7 +314,14 @@ fn a_reader_gets_its_turn_between_commands_that_follow_each_other_at_once() {
 
     let mut seen = BTreeSet::new();
     std::thread::scope(|scope| {
-        let applier = scope.spawn(|| runs.iter().for_each(|run| store.apply(run).unwrap()));
+        let applier = scope.spawn(|| {
+            for run in &runs {
+                // The reader counts as slow if it is not scheduled.
+                while let Err(error) = store.apply(run) {
+                    assert_eq!(error, StoreError::BeingRead);
+                }
+            }
+        });
         while !applier.is_finished() {
             seen.extend(store.read(|accounts| accounts.0.get(&1).copied()).unwrap());
         }

@@ -396,7 +396,9 @@ impl<R> Logged<R> {
                 return Attempt::InDoubt("the primary has stepped down".to_owned());
             }
             Ok(Err(error)) => return Attempt::InDoubt(error.to_string()),
-            Err(_) => return Attempt::InDoubt("it was not committed in time".to_owned()),
+            Err(_) => {
+                return Attempt::InDoubt("it was not committed and applied in time".to_owned());
+            }
         }
 
         take_reply(&mut ticket, token)

@@ -10,6 +10,7 @@
 //! - A new checkpoint cannot be read back. Every replica has the same state and would fail in the
 //!   same way, which would stop the whole shard although no data is lost.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use outrigger_wal::Lsn;
@@ -88,6 +89,14 @@ impl Replica {
         self.store_calls().fail_on_panic(work)
     }
 
+    /// Returns the number of the wait, if records wait for [a slow read](StoreError::BeingRead). They
+    /// get their turn only if new reads wait too, until that number changes.
+    #[must_use]
+    pub fn wait_for_read(&self) -> Option<u64> {
+        let edges = self.store_calls().read_wait_edges.load(Ordering::Relaxed);
+        (edges % 2 == 1).then_some(edges / 2)
+    }
+
     fn store_calls(&self) -> &StoreCalls {
         &self.shared.applier.calls
     }
@@ -101,6 +110,8 @@ pub(super) struct StoreCalls {
     /// failure may succeed without having written anything.
     checkpoint_failure: Mutex<Option<StoreError>>,
     faults: Mutex<StoreFaults>,
+    /// How often a wait for a slow read has begun or ended.
+    pub(super) read_wait_edges: AtomicU64,
 }
 
 impl StoreCalls {

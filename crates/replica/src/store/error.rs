@@ -170,6 +170,10 @@ pub enum StoreError {
         /// Start of the command's record.
         lsn: Lsn,
     },
+    /// A slow read is using the state, which is no fault. Nothing of the run was applied, and `apply`
+    /// is called again shortly. A node admits no new read meanwhile.
+    #[error("commands wait for a read of the state")]
+    BeingRead,
 }
 
 impl StoreError {

@@ -147,7 +147,8 @@ impl Member {
             serving_blocker: status.serving_blocker,
             probe_delay: self.host.probe_delay(),
             asked_ago: self.local.asked_at.lock().elapsed(),
-            is_store_busy,
+            // A read may never end, so it excuses the primary for a while, but no mirror.
+            is_store_busy: is_store_busy || self.replica().wait_for_read().is_some(),
             activity,
             is_cloned: self.is_clone_slow.is_some(),
             build,

@@ -37,6 +37,7 @@ mod retention;
 #[cfg(feature = "tls")]
 mod secret;
 mod slow_clones;
+mod slow_reads;
 mod state;
 mod store;
 mod transfer;

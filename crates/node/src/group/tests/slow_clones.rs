@@ -130,9 +130,10 @@ async fn a_primary_waits_beyond_the_write_timeout_for_mirrors_that_are_cloning()
     nodes[0].write("x".to_owned()).await.unwrap();
 
     let mut stalled = Vec::new();
-    for mirror in nodes[1..].iter().cloned() {
+    for mirror in &nodes[1..] {
         let stall = |state: &Large| state.stall_seconds.store(25, Relaxed);
         mirror.read(ReadLevel::Linearizable, stall).await.unwrap();
+        let mirror = mirror.clone();
         stalled.push(tokio::spawn(async move { mirror.take_snapshot().await }));
     }
     for mirror in &nodes[1..] {

@@ -4,9 +4,9 @@
 //! dedicated thread applies the records, so that a slow store does not delay replication.
 //!
 //! The store receives records in LSN order, and an atomic batch is never split. If the store reports
-//! a shortage, such as a full disk, the thread waits and tries again. Any other error or a panic in
-//! the store fails the replica. `checkpoint_thread` writes checkpoints, and `fingerprint_thread`
-//! computes fingerprints.
+//! a slow read, or a shortage such as a full disk, the thread waits and tries again. Any other error
+//! or a panic in the store fails the replica. `checkpoint_thread` writes checkpoints, and
+//! `fingerprint_thread` computes fingerprints.
 //!
 //! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
 //! borrow the worker and apply a few blocks itself, which saves two context switches. Blocks stay
@@ -19,6 +19,7 @@ mod replay;
 #[cfg(feature = "testing")]
 mod stall;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -47,8 +48,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 const MAX_BATCHED_BYTES: usize = 512 << 10;
 /// Time until the next attempt after a shortage.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Time until the next attempt to reopen a store that somebody still uses.
-const REOPEN_DELAY: Duration = Duration::from_millis(5);
+/// Time until the next attempt to change or reopen a store that somebody still uses.
+const IN_USE_DELAY: Duration = Duration::from_millis(5);
 /// The most that a writer applies itself. With more, it had better append its next records.
 const MAX_CLAIMED_BYTES: usize = 64 << 10;
 
@@ -256,7 +257,8 @@ impl Applier {
         Claim { queue: Arc::clone(&self.queue), end }
     }
 
-    /// Ends the thread after all queued blocks are applied and a checkpoint is written.
+    /// Ends the thread after all queued blocks are applied and a checkpoint is written. Blocks that
+    /// wait for a slow read are left to the next start.
     pub(super) fn close(&self) -> Result<(), ReplicaError> {
         self.queue.state.lock().is_closed = true;
         self.wake(Urgency::Awaited);
@@ -351,12 +353,12 @@ impl Worker {
             }
 
             // A retry skips the blocks that are already applied.
-            let apply = |worker: &mut Self| match worker.writers_error.take() {
-                Some(error) => Err(error),
-                None => worker.apply(&blocks),
-            };
-            if !self.wait_out_shortage(queue, apply)? {
-                return Ok(());
+            match self.wait_out_shortage(queue, |it| it.apply_between_reads(queue, &blocks)) {
+                Ok(true) => {}
+                Ok(false) => return Ok(()),
+                // The replica is closed. A read does not prevent the last checkpoint.
+                Err(StoreError::BeingRead) => break,
+                Err(error) => return Err(error),
             }
         }
 
@@ -367,6 +369,27 @@ impl Worker {
             // Without the checkpoint, the next start replays more log.
             _ => Ok(()),
         }
+    }
+
+    /// Applies blocks once the slow reads have ended, unless the replica is closed before that. The
+    /// store does not wait for them itself, because it may be running on a writer's thread.
+    fn apply_between_reads(&mut self, queue: &Queue, blocks: &[Block]) -> Result<(), StoreError> {
+        let mut result = self.writers_error.take().map_or_else(|| self.apply(blocks), Err);
+        if result != Err(StoreError::BeingRead) {
+            return result;
+        }
+
+        self.calls.read_wait_edges.fetch_add(1, Ordering::Relaxed);
+        let began = Instant::now();
+        let mut is_open = true;
+        while is_open && result == Err(StoreError::BeingRead) {
+            // Each attempt decodes the blocks again, so the pauses grow.
+            is_open = queue.pause((began.elapsed() / 32).clamp(IN_USE_DELAY, RETRY_DELAY));
+            result = StoreError::catch(|| self.apply(blocks));
+        }
+
+        self.calls.read_wait_edges.fetch_add(1, Ordering::Relaxed);
+        result
     }
 
     /// Repeats `work` while it reports a shortage, which the status shows meanwhile. Returns false
@@ -399,7 +422,7 @@ impl Worker {
     fn reopen_store(&mut self, queue: &Queue) -> Result<(), StoreError> {
         let hooks = self.hooks.clone().ok_or(StoreError::Unsupported { what: "be reopened" })?;
         while !hooks.try_close() {
-            if !queue.pause(REOPEN_DELAY) {
+            if !queue.pause(IN_USE_DELAY) {
                 return Ok(());
             }
         }
