@@ -41,9 +41,10 @@ async fn supervise(group: &Group, nodes: &mut [Node<Counters>]) -> GroupState {
             }
         }
 
-        let state = GroupState::read(&group.peers, None).await.unwrap();
-        match state.skippable_command() {
-            Ok(_) => return state,
+        // No node answers if all of them have failed since they were looked at.
+        let state = GroupState::read(&group.peers, None).await;
+        match state.and_then(|state| state.skippable_command().map(drop).map(|()| state)) {
+            Ok(state) => return state,
             Err(error) => assert!(tokio::time::Instant::now() < deadline, "{error}"),
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
