@@ -46,7 +46,7 @@ mod watchers;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outrigger_replica::internals::layout::{VOTE, vote};
@@ -102,7 +102,7 @@ pub(super) struct Group {
 impl Group {
     /// Each group has loopback addresses of its own, so that no other socket can have its ports.
     pub(super) fn new(nodes: usize) -> Self {
-        static GROUPS: AtomicU8 = AtomicU8::new(0);
+        static GROUPS: AtomicUsize = AtomicUsize::new(0);
         // Under nextest each test is a process, and a socket keeps the others from its network.
         static NETWORK: std::sync::LazyLock<(u32, std::net::TcpListener)> =
             std::sync::LazyLock::new(|| {
@@ -114,7 +114,12 @@ impl Group {
 
         let process = NETWORK.0;
         let group = GROUPS.fetch_add(1, Ordering::Relaxed);
-        let peers = (1..=nodes).map(|node| format!("127.{process}.{group}.{node}:7400")).collect();
+
+        // No address is used twice, because some tests leave their nodes running.
+        let (round, subnet) = (group / 256, group % 256);
+        assert!(nodes < 16 && round < 15, "the tests have run out of addresses");
+        let address = |node| format!("127.{process}.{subnet}.{}:7400", round * 16 + node);
+        let peers = (1..=nodes).map(address).collect();
         Self { dir: tempfile::tempdir().unwrap(), peers }
     }
 
