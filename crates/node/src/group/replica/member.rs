@@ -34,6 +34,9 @@ pub(crate) struct Member {
     pub(crate) host: ReplicaHost,
     config_store: Arc<CoreAsConfigStore>,
     pub(crate) state_mismatch: Arc<StateMismatchFile>,
+    /// Held from the mark that begins a round until this node has announced its fingerprint. A
+    /// replica knows only its latest round, so a mark in between would make it ignore that result.
+    pub(super) round_turn: Arc<tokio::sync::Mutex<()>>,
     /// Looks at the store, while it is open.
     look_at_store: Box<dyn Fn() -> Option<StoreView> + Send + Sync>,
     /// Tries a clone, which may take long. `None` unless the state is in memory.
@@ -84,6 +87,7 @@ impl Member {
             host,
             config_store,
             state_mismatch,
+            round_turn: Arc::default(),
             look_at_store,
             is_clone_slow,
         });

@@ -14,6 +14,7 @@ use outrigger_replica::Replica;
 use outrigger_replica::internals::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
 use outrigger_wal::Lsn;
 use tokio::runtime::Handle;
+use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -99,7 +100,10 @@ async fn compare_mirrors(member: &Weak<Member>) -> Option<Lsn> {
     };
     spawn_blocking(learn_build).await.ok()?;
 
+    let turn = take_turn(member).await?;
     let at = replica_of(member)?.request_fingerprints_of_mirrors().ok()?;
+    drop(turn);
+
     loop {
         // Waiting for the replica itself would keep that of a dropped node open.
         let status = replica_of(member)?.status();
@@ -122,11 +126,13 @@ async fn compare_all(member: &Weak<Member>) -> Option<FingerprintRound> {
         return None;
     }
 
-    rounds.wait_for(is_over).await.ok()?;
-
     // During a snapshot, the large maps of a state in memory are hashed without a clone, which blocks
     // writes. The round therefore waits for an idle store, but not forever.
     timeout(BUSY_LIMIT, wait_until_idle(member)).await.ok();
+
+    // ORDER: only now, because that snapshot may be waiting for a round of the mirrors.
+    let _turn = take_turn(member).await?;
+    rounds.wait_for(is_over).await.ok()?;
     let at = replica_of(member)?.request_fingerprints().ok()?;
 
     // Waiting for the mark to commit would keep the replica of a dropped node open, so this waits
@@ -144,6 +150,11 @@ async fn compare_all(member: &Weak<Member>) -> Option<FingerprintRound> {
             .ok()?;
     }
     Some(round)
+}
+
+async fn take_turn(member: &Weak<Member>) -> Option<OwnedMutexGuard<()>> {
+    let turn = Arc::clone(&member.upgrade()?.round_turn);
+    Some(turn.lock_owned().await)
 }
 
 async fn wait_until_idle(member: &Weak<Member>) {

@@ -1,5 +1,6 @@
 //! Snapshots and comparisons of a state in memory whose clones would keep writers waiting.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -14,7 +15,7 @@ use super::{Group, wait_for_status};
 use crate::Readiness;
 use crate::group::admin::group_state::GroupState;
 use crate::group::{Node, NodeRole};
-use crate::node_core::{CopyPurpose, Request};
+use crate::node_core::{CopyPurpose, Request, Response};
 use crate::state_machine::{MachineStore, StateMachine};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -177,6 +178,28 @@ async fn a_snapshot_for_which_the_mirrors_were_not_compared_is_followed_by_their
     for mirror in &nodes[1..] {
         wait_for_status(mirror, |it| it.state_mismatch.is_some()).await;
     }
+}
+
+/// Their rounds once overlapped. The mirrors then went on to one that the primary had missed.
+#[tokio::test]
+async fn comparisons_that_are_due_together_each_get_a_round_with_a_result() {
+    // The primary of a pair always takes part.
+    let group = Group::new(2);
+    let open = async |at| Node::<Large>::open(without_failover(&group, at)).await.unwrap();
+    let (primary, mirror) = tokio::join!(open(0), open(1));
+    primary.write("x".to_owned()).await.unwrap();
+    set_flaw(&mirror, 1).await;
+
+    let compare =
+        || primary.shared.local.inbox.request(Request::Copy(CopyPurpose::ComparisonAfterSnapshot));
+    let responses = <[_; 4]>::from(tokio::join!(compare(), compare(), compare(), compare()));
+    let rounds = BTreeSet::from_iter(responses.iter().filter_map(|response| match response {
+        Response::Compared(at) => Some(at),
+        _ => None,
+    }));
+
+    assert_eq!(rounds.len(), 4, "{responses:?}");
+    wait_for_status(&mirror, |it| it.state_mismatch.is_some()).await;
 }
 
 #[tokio::test]
