@@ -76,6 +76,13 @@ fn a_claim_for_one_local_migration_does_not_count_for_the_next() {
 
 #[test]
 #[ignore = "slow"]
+fn an_upgrade_ends_although_a_mirror_is_slower_than_the_clients() {
+    let summary = Runner::new(Suite::Group).run_seeds(109_300_526..109_300_527, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);

@@ -12,6 +12,8 @@ use super::GroupSim;
 use super::databases::{Appended, Database};
 
 const RESTART_TIME: Duration = Duration::from_secs(30);
+/// How much of that time passes under load.
+const LOADED_TIME: Duration = Duration::from_secs(10);
 const MIGRATION_TIME: Duration = Duration::from_secs(180);
 
 pub(super) struct Release {
@@ -49,7 +51,7 @@ impl GroupSim {
             let node = old.swap_remove(self.faults.index(old.len()));
             self.upgrade(node, count, state_version);
             if !old.is_empty() && self.faults.chance_per_mille(800) {
-                self.run_while(RESTART_TIME, Self::has_starting_node);
+                self.wait_for_starting_nodes();
             }
         }
 
@@ -75,6 +77,15 @@ impl GroupSim {
         }
         self.start_clients();
         self.converge();
+    }
+
+    /// A mirror whose link is slower than the clients gets ready only once they pause.
+    fn wait_for_starting_nodes(&mut self) {
+        if !self.run_while(LOADED_TIME, Self::has_starting_node) {
+            self.are_clients_stopped = true;
+            self.run_while(RESTART_TIME - LOADED_TIME, Self::has_starting_node);
+            self.start_clients();
+        }
     }
 
     fn upgrade(&mut self, node: usize, migrations: u32, state_version: u32) {
