@@ -218,7 +218,7 @@ fn a_new_instance_refuses_a_value_that_has_data() {
     std::fs::create_dir_all(file.parent().unwrap()).unwrap();
     std::fs::write(&file, 9_u64.to_le_bytes()).unwrap();
 
-    let refused = cluster.ask("init cluster.toml -a --timeout 5");
+    let refused = cluster.ask("init cluster.toml -a");
     assert!(refused.err.contains("the state machine is not empty"), "{}", refused.err);
     assert_eq!(std::fs::read(file).unwrap(), 9_u64.to_le_bytes());
 }
@@ -366,7 +366,7 @@ fn a_program_that_only_the_agents_name_does_not_start() {
     let mut cluster = Hosts::new(1, 1, "mirroring = 'none'");
     start_agent(&mut cluster, 1, "state-machine");
 
-    let result = cluster.ask("init cluster.toml -a --timeout 5");
+    let result = cluster.ask("init cluster.toml -a");
     assert_ne!(result.code, Some(0));
     assert!(result.err.contains("`program` in the cluster file"), "{}", result.err);
 }
