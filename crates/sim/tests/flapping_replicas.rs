@@ -10,6 +10,7 @@ use crate::scripted::{append_records, assert_converges, in_sync_pair};
 
 /// The default options.
 const GRACE: Duration = Duration::from_millis(200);
+const SILENCE: Duration = Duration::from_millis(500);
 const STALL: Duration = Duration::from_secs(5);
 
 /// Hangs the disk of node 1 after all earlier writes are committed.
@@ -85,6 +86,25 @@ fn a_flapping_replica_that_catches_up_stays_in_sync() {
             shard.run_for(Duration::from_millis(60));
             assert!(shard.is_member(1), "seed {seed}: the replica left the in-sync set");
         }
+        assert_converges(shard);
+    }
+}
+
+/// The kernel still accepts connections for a process that hangs.
+#[test]
+fn a_paused_mirror_delays_a_commit_by_one_silence_and_its_grace() {
+    for seed in 0..10 {
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 5);
+        shard.pause_node(1);
+
+        let interval = Duration::from_millis(10);
+        let most = SILENCE + GRACE + Duration::from_millis(100);
+        let waited = measure_commit(&mut shard, most, interval, |_| ());
+        assert!(waited >= SILENCE, "seed {seed}: the commit did not wait for the mirror");
+        assert!(!shard.is_member(1), "seed {seed}: the mirror was still in sync");
+
+        shard.resume(1);
         assert_converges(shard);
     }
 }

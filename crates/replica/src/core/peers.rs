@@ -82,6 +82,8 @@ pub(super) struct Peer {
     is_deposed: bool,
     /// It was deposed after it had been silent for the whole grace period.
     was_silent: bool,
+    /// A connection to it has timed out. Cleared when it streams.
+    has_timed_out: bool,
     /// It needed a base backup when it last answered. A replica is closed while it fetches one.
     left_for_base_backup: bool,
     /// Catch-up progress on earlier connections.
@@ -257,6 +259,7 @@ impl Peer {
             confirmed_reads: 0,
             is_deposed: false,
             was_silent: false,
+            has_timed_out: false,
             left_for_base_backup: false,
             earlier_streams: CatchUpProgress { from: None, shipped_bytes: 0 },
             integrity: Integrity::Intact,

@@ -163,11 +163,13 @@ impl Peers {
             } else if now.since(connection.last_progress) >= options.replica_stall_timeout {
                 // The replica is alive but takes nothing, for example because its disk hangs.
                 stalled.push((connection.link, "the replica acknowledges nothing new"));
+                peer.has_timed_out = true;
                 continue;
             }
 
             if now.since(connection.sender.last_received_at()) >= options.silence_timeout {
                 lost.push((connection.link, "the replica does not answer"));
+                peer.has_timed_out = true;
             } else if connection.admission == Admission::NotStarted
                 && let Some(mine) = own_history
                 && let Some(theirs) = &connection.history
@@ -218,7 +220,7 @@ impl Peers {
             // A member that cannot leave stays absent, which must not make the driver spin.
             let is_member = config.is_some_and(|config| config.is_member(*instance));
             let grace_end = Some(peer.grace_end(options))
-                .filter(|at| is_member && peer.connection().is_none() && *at > now);
+                .filter(|at| is_member && !peer.is_present() && *at > now);
             grace_end.into_iter().chain(connection_due)
         });
         peer_deadlines.chain(retry).min()

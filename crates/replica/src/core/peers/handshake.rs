@@ -179,6 +179,7 @@ impl Peer {
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
                 self.is_deposed = false;
+                self.has_timed_out = false;
                 self.grace_until = Micros(0);
 
                 // A replica persists that it is lost before it is ready.

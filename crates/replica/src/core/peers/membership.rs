@@ -347,8 +347,7 @@ impl Peers {
 impl Peer {
     /// Returns whether this replica is disconnected or of no use, and has no grace period left.
     pub(super) fn is_absent(&self, options: &CoreOptions, now: Micros) -> bool {
-        let is_present = |stage| stage != SenderStage::NeedsBaseBackup;
-        if self.connection().is_some_and(|connection| is_present(connection.stage())) {
+        if self.is_present() {
             return false;
         }
 
@@ -356,6 +355,16 @@ impl Peer {
             return true;
         }
         now >= self.grace_end(options)
+    }
+
+    /// Returns whether this replica has a connection over which it can be expected to stream.
+    pub(super) fn is_present(&self) -> bool {
+        let Some(connection) = self.connection() else { return false };
+
+        // The kernel accepts connections for a process that hangs, so only an answer shows that
+        // such a replica is back.
+        let is_alive = !self.has_timed_out || self.answer().is_some();
+        is_alive && connection.stage() != SenderStage::NeedsBaseBackup
     }
 
     pub(super) fn grace_end(&self, options: &CoreOptions) -> Micros {

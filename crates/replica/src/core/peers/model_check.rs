@@ -2,7 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use outrigger_net::{SenderStage, SessionId, ShardConfig};
+use outrigger_net::{SessionId, ShardConfig};
 use outrigger_wal::Micros;
 
 use super::{Admission, ConnectedPeer, Peer, PeerConnection, Peers};
@@ -30,11 +30,7 @@ impl Peers {
         let mut any = false;
         for (instance, peer) in &mut self.by_instance {
             let is_member = config.is_some_and(|config| config.is_member(*instance));
-            let is_connected = peer
-                .connection()
-                .is_some_and(|connection| connection.stage() != SenderStage::NeedsBaseBackup);
-
-            if is_member && !is_connected && peer.lost_at > EXPIRED {
+            if is_member && !peer.is_present() && peer.lost_at > EXPIRED {
                 peer.lost_at = EXPIRED;
                 peer.grace_until = EXPIRED;
                 any = true;
@@ -96,6 +92,7 @@ impl Peer {
             self.failed_attempts > 0,
             self.observed_durable,
             self.is_deposed,
+            self.has_timed_out,
             self.integrity,
         )
             .hash(into);
