@@ -36,7 +36,7 @@ pub(crate) struct Member {
     pub(crate) state_mismatch: Arc<StateMismatchFile>,
     /// Held from the mark that begins a round until this node has announced its fingerprint. A
     /// replica knows only its latest round, so a mark in between would make it ignore that result.
-    pub(super) round_turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) round_turn: Arc<tokio::sync::Mutex<()>>,
     /// Looks at the store, while it is open.
     look_at_store: Box<dyn Fn() -> Option<StoreView> + Send + Sync>,
     /// Tries a clone, which may take long. `None` unless the state is in memory.

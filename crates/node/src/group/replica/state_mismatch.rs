@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use outrigger_replica::Replica;
 use outrigger_replica::internals::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
-use outrigger_wal::Lsn;
+use outrigger_wal::{Epoch, Lsn};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
@@ -21,8 +21,6 @@ use tokio::time::{sleep, timeout};
 use super::member::Member;
 use crate::node_core::{CopyPurpose, Input, PAUSE_FACTOR, Participants, Request, Response};
 
-/// How long the mark that begins a round may take to be applied.
-const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 /// How long a round is put off while the store is busy, and how often that is checked.
 const BUSY_LIMIT: Duration = Duration::from_secs(600);
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
@@ -101,18 +99,12 @@ async fn compare_mirrors(member: &Weak<Member>) -> Option<Lsn> {
     spawn_blocking(learn_build).await.ok()?;
 
     let turn = take_turn(member).await?;
+    let epoch = replica_of(member)?.serving_epoch()?;
     let at = replica_of(member)?.request_fingerprints_of_mirrors().ok()?;
     drop(turn);
 
-    loop {
-        // Waiting for the replica itself would keep that of a dropped node open.
-        let status = replica_of(member)?.status();
-        status.serving_epoch?;
-        if status.applied >= at {
-            return Some(at);
-        }
-        sleep(BUSY_INTERVAL).await;
-    }
+    wait_until_applied(member, epoch, at).await?;
+    Some(at)
 }
 
 /// Leads a round if this node is the primary, and returns it once its own fingerprint is done.
@@ -128,17 +120,19 @@ async fn compare_all(member: &Weak<Member>) -> Option<FingerprintRound> {
 
     // During a snapshot, the large maps of a state in memory are hashed without a clone, which blocks
     // writes. The round therefore waits for an idle store, but not forever.
-    timeout(BUSY_LIMIT, wait_until_idle(member)).await.ok();
-
-    // ORDER: only now, because that snapshot may be waiting for a round of the mirrors.
-    let _turn = take_turn(member).await?;
+    let _turn = match timeout(BUSY_LIMIT, take_turn_when_idle(member)).await {
+        Ok(turn) => turn?,
+        Err(_) => take_turn(member).await?,
+    };
     rounds.wait_for(is_over).await.ok()?;
-    let at = replica_of(member)?.request_fingerprints().ok()?;
 
-    // Waiting for the mark to commit would keep the replica of a dropped node open, so this waits
-    // for the round instead. It needs a timeout, because a failover may lose the mark.
-    timeout(BEGIN_LIMIT, rounds.wait_for(|round| round.at >= at)).await.ok()?.ok()?;
+    let epoch = replica_of(member)?.serving_epoch()?;
+    let at = replica_of(member)?.request_fingerprints().ok()?;
+    wait_until_applied(member, epoch, at).await?;
     let round = rounds.wait_for(is_over).await.ok()?.clone();
+    if round.at < at {
+        return None;
+    }
 
     // A sound mirror must not be marked for differing from a corrupt store.
     let is_corrupt = replica_of(member)?.status().store_fault.is_some_and(|it| it.is_corruption());
@@ -157,8 +151,31 @@ async fn take_turn(member: &Weak<Member>) -> Option<OwnedMutexGuard<()>> {
     Some(turn.lock_owned().await)
 }
 
-async fn wait_until_idle(member: &Weak<Member>) {
-    while member.upgrade().is_some_and(|member| member.is_store_busy()) {
+async fn take_turn_when_idle(member: &Weak<Member>) -> Option<OwnedMutexGuard<()>> {
+    loop {
+        let turn = take_turn(member).await?;
+        if !member.upgrade()?.is_store_busy() {
+            return Some(turn);
+        }
+
+        // A snapshot that keeps the store busy may be waiting for a round of the mirrors.
+        drop(turn);
+        sleep(BUSY_INTERVAL).await;
+    }
+}
+
+/// Waits until this node has applied the mark that ends at `at`. Returns `None` if the epoch ends
+/// first, because a failover may lose the mark.
+async fn wait_until_applied(member: &Weak<Member>, epoch: Epoch, at: Lsn) -> Option<()> {
+    loop {
+        // Waiting for the replica itself would keep that of a dropped node open.
+        let status = replica_of(member)?.status();
+        if status.serving_epoch != Some(epoch) {
+            return None;
+        }
+        if status.applied >= at {
+            return Some(());
+        }
         sleep(BUSY_INTERVAL).await;
     }
 }

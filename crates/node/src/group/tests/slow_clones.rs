@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -34,6 +35,9 @@ struct Large {
     /// How much longer the next clone takes.
     #[serde(skip)]
     stall_seconds: AtomicU64,
+    /// No clone ends while this is set.
+    #[serde(skip)]
+    is_held: Arc<AtomicBool>,
 }
 
 impl Clone for Large {
@@ -41,6 +45,9 @@ impl Clone for Large {
         self.clones.fetch_add(1, Relaxed);
         let stall = Duration::from_secs(self.stall_seconds.swap(0, Relaxed));
         std::thread::sleep(Duration::from_millis(30) + stall);
+        while self.is_held.load(Relaxed) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
         let flaw = self.flaw.load(Relaxed).into();
         Self { text: self.text.clone(), commands: self.commands, flaw, ..Self::default() }
     }
@@ -200,6 +207,39 @@ async fn comparisons_that_are_due_together_each_get_a_round_with_a_result() {
 
     assert_eq!(rounds.len(), 4, "{responses:?}");
     wait_for_status(&mirror, |it| it.state_mismatch.is_some()).await;
+}
+
+#[tokio::test]
+async fn a_comparison_waits_for_a_snapshot_that_begins_before_its_turn() {
+    let group = Group::new(2);
+    let open = async |at| Node::<Large>::open(without_failover(&group, at)).await.unwrap();
+    let (primary, _mirror) = tokio::join!(open(0), open(1));
+    primary.write("x".to_owned()).await.unwrap();
+    let member = primary.shared.local.member().unwrap();
+    let is_held = primary.read(ReadLevel::Local, |it| Arc::clone(&it.is_held)).await.unwrap();
+
+    let turn = member.round_turn.lock().await;
+    let compare =
+        primary.shared.local.inbox.request(Request::Copy(CopyPurpose::ComparisonAfterSnapshot));
+    let snapshot = async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        is_held.store(true, Relaxed);
+        primary.take_snapshot().await.unwrap();
+    };
+    let regain_turn = async {
+        let has_begun = async || is_held.load(Relaxed) && member.is_store_busy();
+        eventually_async("the snapshot has begun", has_begun).await;
+        drop(turn);
+
+        // The lock is fair, so the comparison has it first. A round would keep it.
+        let is_free = tokio::time::timeout(LIMIT, member.round_turn.lock()).await.is_ok();
+        is_held.store(false, Relaxed);
+        is_free
+    };
+
+    let (response, (), is_free) = tokio::join!(compare, snapshot, regain_turn);
+    assert!(is_free, "the round began during the snapshot");
+    assert!(matches!(response, Response::Compared(_)), "{response:?}");
 }
 
 #[tokio::test]
