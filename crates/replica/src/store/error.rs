@@ -172,6 +172,7 @@ pub enum StoreError {
     },
     /// A slow read is using the state, which is no fault. Nothing of the run was applied, and `apply`
     /// is called again shortly. A node admits no new read meanwhile.
+    #[doc(hidden)]
     #[error("commands wait for a read of the state")]
     BeingRead,
 }

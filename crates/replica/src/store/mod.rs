@@ -46,14 +46,14 @@ use outrigger_wal::{Lsn, Record};
 /// - *Sticky errors.* After an error, every later call that changes the state returns the same
 ///   error. Nothing is retried, and reopening the store falls back to the checkpoint. Invalid runs
 ///   ([`StoreError::is_invalid_run`]), a shortage ([`StoreError::DiskFull`] and
-///   [`StoreError::TryAgain`]), a slow read ([`StoreError::BeingRead`]) and a checkpoint that
-///   cannot be read back ([`StoreError::UnreadableSnapshot`]) are exceptions.
+///   [`StoreError::TryAgain`]) and a checkpoint that cannot be read back
+///   ([`StoreError::UnreadableSnapshot`]) are exceptions.
 ///
 /// # Errors and panics
 /// A panic counts as an error, on whichever thread the replica makes the call. An error of `apply`
-/// or `checkpoint` fails the replica, except for a shortage, a slow read and a checkpoint that cannot
-/// be read back. So does a panic in a method that cannot return an error. Every other error, except
-/// for a slow read, shows as a [`StoreFault`] in the status until the same call succeeds.
+/// or `checkpoint` fails the replica, except for a shortage and a checkpoint that cannot be read
+/// back. So does a panic in a method that cannot return an error. Every other error shows as a
+/// [`StoreFault`] in the status until the same call succeeds.
 pub trait StateStore: Send + Sync {
     /// Applies records in LSN order. The caller leaves out void records and never splits a batch.
     /// Readers see the whole run when this returns.
