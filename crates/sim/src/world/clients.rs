@@ -103,6 +103,8 @@ pub(crate) struct Client {
     in_doubt: VecDeque<Request>,
     /// Whether it writes only for [`World::append_probe`].
     is_probe: bool,
+    /// Whether its next step is scheduled. A second chain of steps would double its load.
+    is_running: bool,
 }
 
 impl Client {
@@ -148,6 +150,7 @@ impl<C: ControlPlane> World<C> {
                 rng: Rng::new(self.rng.fork("clients").next_u64() ^ number),
                 in_doubt: VecDeque::new(),
                 is_probe: false,
+                is_running: false,
             });
         }
     }
@@ -155,7 +158,8 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn start_clients(&mut self) {
         self.are_clients_stopped = false;
         for client in 0..self.clients.len() {
-            if !self.clients[client].is_probe {
+            if !self.clients[client].is_probe && !self.clients[client].is_running {
+                self.clients[client].is_running = true;
                 self.after(Duration::from_millis(10), move |world| world.run_client(client));
             }
         }
@@ -182,6 +186,7 @@ impl<C: ControlPlane> World<C> {
                 rng: Rng::new(client as u64),
                 in_doubt: VecDeque::new(),
                 is_probe: true,
+                is_running: false,
             });
         }
 
@@ -192,6 +197,7 @@ impl<C: ControlPlane> World<C> {
     /// Lets a client write, resolve a write in doubt, or wait.
     fn run_client(&mut self, number: usize) {
         if self.are_clients_stopped {
+            self.clients[number].is_running = false;
             return;
         }
 
