@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use outrigger_net::internals::rpc::RpcTarget;
+use outrigger_replica::internals::Fitness;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use serde::{Deserialize, Serialize};
 
@@ -230,7 +231,7 @@ impl NodeCore {
             other.purpose == CopyPurpose::Comparison && !matches!(other.stage, Stage::Queued)
         };
         if purpose == CopyPurpose::Comparison && self.copy_requests().any(is_comparing) {
-            return self.poll_copy(id, Stage::Queued);
+            return self.keep_queued(id);
         }
 
         let Some(replica) = self.replica().filter(|it| it.is_cloned && !self.do_mirrors_differ())
@@ -245,6 +246,18 @@ impl NodeCore {
         };
         self.enter_copy_stage(id, stage);
         self.continue_copy(id, None);
+    }
+
+    /// The comparison ahead waits for as long as nothing commits, so others must not pile up then.
+    fn keep_queued(&mut self, id: RequestId) {
+        let now = self.now;
+        let is_late = self.copy_request(id).is_some_and(|request| now >= request.deadline);
+        let fitness = self.replica().map(|replica| replica.position.fitness);
+        if is_late && matches!(fitness, Some(Fitness::Blocked(_))) {
+            let reason = "it cannot commit; compare when enough replicas are back".to_owned();
+            return self.respond(id, Response::Unavailable(reason));
+        }
+        self.poll_copy(id, Stage::Queued);
     }
 
     fn on_mirrors_described(&mut self, id: RequestId, stage: Stage, nodes: &Survey) {

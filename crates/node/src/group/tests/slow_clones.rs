@@ -35,7 +35,7 @@ struct Large {
     /// How much longer the next clone takes.
     #[serde(skip)]
     stall_seconds: AtomicU64,
-    /// No clone ends while this is set.
+    /// No clone ends while this is set, up to [`LIMIT`].
     #[serde(skip)]
     is_held: Arc<AtomicBool>,
 }
@@ -45,7 +45,9 @@ impl Clone for Large {
         self.clones.fetch_add(1, Relaxed);
         let stall = Duration::from_secs(self.stall_seconds.swap(0, Relaxed));
         std::thread::sleep(Duration::from_millis(30) + stall);
-        while self.is_held.load(Relaxed) {
+
+        let began = std::time::Instant::now();
+        while self.is_held.load(Relaxed) && began.elapsed() < LIMIT {
             std::thread::sleep(Duration::from_millis(5));
         }
         let flaw = self.flaw.load(Relaxed).into();
@@ -232,7 +234,7 @@ async fn a_comparison_waits_for_a_snapshot_that_begins_before_its_turn() {
         drop(turn);
 
         // The lock is fair, so the comparison has it first. A round would keep it.
-        let is_free = tokio::time::timeout(LIMIT, member.round_turn.lock()).await.is_ok();
+        let is_free = tokio::time::timeout(LIMIT / 2, member.round_turn.lock()).await.is_ok();
         is_held.store(false, Relaxed);
         is_free
     };
@@ -240,6 +242,26 @@ async fn a_comparison_waits_for_a_snapshot_that_begins_before_its_turn() {
     let (response, (), is_free) = tokio::join!(compare, snapshot, regain_turn);
     assert!(is_free, "the round began during the snapshot");
     assert!(matches!(response, Response::Compared(_)), "{response:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn comparisons_do_not_pile_up_while_nothing_commits() {
+    let group = Group::new(2);
+    let config = |at| without_failover(&group, at).with_write_timeout(Duration::from_secs(10));
+    let open = async |at| Node::<Large>::open(config(at)).await.unwrap();
+    let (primary, mirror) = tokio::join!(open(0), open(1));
+    primary.write("x".to_owned()).await.unwrap();
+    mirror.shutdown().await.unwrap();
+
+    let compare = || primary.shared.local.inbox.request(Request::Copy(CopyPurpose::Comparison));
+    let response = tokio::select! {
+        response = compare() => response,
+        response = compare() => response,
+    };
+    let is_refused =
+        matches!(&response, Response::Unavailable(why) if why.contains("cannot commit"));
+    assert!(is_refused, "{response:?}");
 }
 
 #[tokio::test]
