@@ -344,6 +344,24 @@ fn promote_before_truncation_report(seeds: u64) {
     );
 }
 
+/// The kernel still accepts connections for a process that hangs.
+#[test]
+fn a_promoted_mirror_does_not_wait_again_for_a_primary_that_hangs() {
+    for seed in 0..10 {
+        let mut shard = in_sync_pair(seed);
+        append_records(&mut shard, 0, 3);
+        shard.pause_node(0);
+        shard.run_for(Duration::from_millis(600));
+
+        shard.promote_to(1);
+        shard.wait_until(Duration::from_millis(300), |shard| shard.is_serving(1));
+        assert!(!shard.is_member(0), "seed {seed}");
+
+        shard.resume(0);
+        assert_converges(shard);
+    }
+}
+
 /// An unreachable deposed primary leaves the in-sync set at once. This one was reachable and
 /// streams. When its connection breaks later, it has the ordinary grace (S2).
 #[test]

@@ -82,7 +82,7 @@ pub(super) struct Peer {
     is_deposed: bool,
     /// It was deposed after it had been silent for the whole grace period.
     was_silent: bool,
-    /// A connection to it has timed out. Cleared when it streams.
+    /// It has timed out, as a mirror or as the deposed primary. Cleared when it streams.
     has_timed_out: bool,
     /// It needed a base backup when it last answered. A replica is closed while it fetches one.
     left_for_base_backup: bool,
@@ -174,6 +174,7 @@ impl Peers {
         if let Some(peer) = self.by_instance.get_mut(&primary) {
             peer.is_deposed = true;
             peer.was_silent = was_silent;
+            peer.has_timed_out |= was_silent;
         }
     }
 

@@ -206,6 +206,12 @@ pub(super) fn open(
         return Err(StoreError::Unsupported { what }.into());
     }
 
+    // The core cannot tell why the transport has closed a connection. It has to notice a silence
+    // first, or it would take the next connection to a process that hangs for a sign of life.
+    let idle_timeout = options.net.idle_timeout;
+    options.core.silence_timeout =
+        options.core.silence_timeout.min(idle_timeout - idle_timeout / 10);
+
     // ORDER: the directory is locked before write methods are tried in it.
     let mut disk = log_disk(&data_dir, options.disk_threads, options.disk)?;
     options.core.log.max_writes_in_flight = disk.method().in_flight;
