@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use outrigger_testkit::{CommandResult, LoopbackNetwork, PORTS, Process, eventually, is_alive};
+use outrigger_testkit::{
+    CommandResult, LoopbackNetwork, PORTS, Process, TIMEOUT, eventually, is_alive,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -422,7 +424,7 @@ impl Hosts {
             .collect();
         let text: String = rows.iter().map(|(key, value)| format!("{key},{value}\n")).collect();
         std::fs::write(self.path("rows.csv"), format!("id,value\n{text}")).unwrap();
-        self.ask("kv load rows.csv --key id --timeout 30").ok();
+        self.ask(&format!("kv load rows.csv --key id --timeout {}", TIMEOUT.as_secs())).ok();
         self.rows.extend(rows);
     }
 
