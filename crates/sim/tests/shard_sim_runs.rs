@@ -83,6 +83,13 @@ fn an_upgrade_ends_although_a_mirror_is_slower_than_the_clients() {
 
 #[test]
 #[ignore = "slow"]
+fn a_new_primary_waits_for_a_distant_mirror_before_it_clones_its_own_state() {
+    let summary = Runner::new(Suite::Group).run_seeds(109_402_541..109_402_542, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);

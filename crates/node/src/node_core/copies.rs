@@ -73,7 +73,8 @@ pub(super) struct CopyRequest {
 /// `at` is the LSN of the comparison of the mirrors.
 #[derive(Clone, Debug)]
 enum Stage {
-    /// Waits for an earlier comparison, because two would get in the way of each other's switchovers.
+    /// Waits for the mirrors of a new primary, or for an earlier comparison. Two comparisons would
+    /// get in the way of each other's switchovers.
     Queued,
     FindingMirrors,
     TryingClone {
@@ -242,10 +243,18 @@ impl NodeCore {
             // A successor is asked for this before its mirrors have caught up with it.
             CopyPurpose::Confirmation(_) => Stage::BeforeRound,
             _ if replica.mirrors_in_sync >= self.majority() => Stage::FindingMirrors,
+            _ if self.may_mirrors_be_connecting() => return self.poll_copy(id, Stage::Queued),
             _ => return self.copy_here(id),
         };
         self.enter_copy_stage(id, stage);
         self.continue_copy(id, None);
+    }
+
+    /// A new primary serves as soon as it can commit, which is before all its mirrors are in sync.
+    fn may_mirrors_be_connecting(&self) -> bool {
+        let since = self.open_replica.as_ref().and_then(|open| open.serving_since);
+        let is_new = since.is_none_or(|since| self.now.since(since) < self.timeouts.first_streams);
+        self.is_serving() && is_new && self.mirrors().len() >= self.majority()
     }
 
     /// The comparison ahead waits for as long as nothing commits, so others must not pile up then.

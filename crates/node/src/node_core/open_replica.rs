@@ -68,6 +68,8 @@ pub(super) struct OpenReplica {
     pub(super) join_denial: Option<LastDenial>,
     /// The addresses of the nodes that have asked this primary for a vote, and may need a partner.
     pub(super) joiners: BTreeSet<String>,
+    /// Since when the replica has been seen to serve as the primary.
+    pub(super) serving_since: Option<Micros>,
     opened_at: Micros,
     changed_at: Micros,
     next_read: Micros,
@@ -149,6 +151,7 @@ impl NodeCore {
             silent_voters: BTreeMap::new(),
             join_denial: None,
             joiners: BTreeSet::new(),
+            serving_since: None,
             opened_at: self.now,
             changed_at: self.now,
             next_read: self.now,
@@ -275,6 +278,7 @@ impl NodeCore {
         let Some(open) = &mut self.open_replica else { return };
         let Some(replica) = &self.seen else { return };
 
+        open.serving_since = replica.is_serving.then(|| open.serving_since.unwrap_or(self.now));
         if replica.is_serving || replica.primary_heard_ago.is_some() {
             open.rollback = None;
         }

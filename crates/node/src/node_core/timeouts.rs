@@ -25,6 +25,8 @@ pub(crate) struct Timeouts {
     pub(super) stream_silence: Duration,
     /// For the successor in a switchover to record its epoch and to begin it.
     pub(super) incoming_switchover: Duration,
+    /// For the mirrors of a new primary to connect and to catch up.
+    pub(super) first_streams: Duration,
     /// After this a node is stale. An ordinary failover takes less, so it alarms nobody.
     pub(crate) stale: Duration,
 }
@@ -37,6 +39,7 @@ impl Timeouts {
             voter_connection: VOTE_TIMEOUT.mul_f64(factor),
             stream_silence: Duration::from_millis(500).mul_f64(factor),
             incoming_switchover: Duration::from_secs(2).mul_f64(factor),
+            first_streams: Duration::from_secs(2).mul_f64(factor),
             stale: Duration::from_secs(5).max(takeover.saturating_mul(4)),
         }
     }

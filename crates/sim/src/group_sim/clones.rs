@@ -73,6 +73,8 @@ impl GroupSim {
         self.copy_and_wait(CopyStep::Offer);
         let earlier_round = self.control.clones.latest_round;
         self.copy_and_wait(CopyStep::Comparison);
+        // The primary has only just returned, so its mirrors may still be connecting.
+        self.copy_and_wait(CopyStep::Offer);
 
         if can_delegate && self.stats.takeovers == takeovers {
             let is_compared = |node: &&usize| {
