@@ -34,6 +34,7 @@ impl NodeCore {
     pub(super) fn watch_comparison_timer(&mut self) {
         let interval = self.options.compare_interval;
         let is_comparing = self.requests.contains_key(&RequestId::TIMER);
+        let is_queued = self.is_copy_queued(RequestId::TIMER);
         let is_copying = self.copy_requests().next().is_some();
         let Some(open) = &mut self.open_replica else { return };
         let timer = &mut open.comparison_timer;
@@ -42,6 +43,10 @@ impl NodeCore {
             return timer.put_off(self.now, interval / FIRST_SHARE);
         }
         if is_comparing {
+            // The time in the queue says nothing about the size of the state.
+            if is_queued {
+                timer.began = self.now;
+            }
             let pause = self.now.since(timer.began).saturating_mul(PAUSE_FACTOR);
             return timer.put_off(self.now, pause.max(interval));
         }

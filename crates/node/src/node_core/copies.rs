@@ -219,6 +219,11 @@ impl NodeCore {
         self.copy_requests().any(|request| !is_local(&request.stage))
     }
 
+    pub(super) fn is_copy_queued(&self, id: RequestId) -> bool {
+        let request = self.requests.get(&id);
+        matches!(request, Some(Pending::Copy(CopyRequest { stage: Stage::Queued, .. })))
+    }
+
     pub(super) fn copy_requests(&self) -> impl Iterator<Item = &CopyRequest> {
         self.requests.values().filter_map(|request| match request {
             Pending::Copy(request) => Some(request),

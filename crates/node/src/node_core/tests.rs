@@ -16,11 +16,12 @@ use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
 use super::bootstrap::tests::empty;
 use super::bootstrap::{first_value, first_voter};
+use super::comparison_timer::ComparisonTimer;
 use super::formation::Membership;
 use super::{
     Action, Attempt, FileJob, ForceRequest, Input, JoinDenial, JoinOptions, MemberChange, NodeCore,
-    NodeOptions, NodeRole, Phase, Question, RandomValues, Readiness, RebuildNeed, ReplicaView,
-    Request, RequestId, Response,
+    NodeOptions, NodeRole, Phase, Question, RandomValues, Readiness, RebuildNeed, ReplicaOrder,
+    ReplicaView, Request, RequestId, Response,
 };
 use crate::error::{Error, ErrorKind};
 
@@ -484,6 +485,31 @@ fn a_primary_shows_its_own_client_address_only_while_it_serves() {
         assert_eq!(status.primary.as_deref(), Some("a"));
         assert_eq!(status.primary_client_address.as_deref(), is_serving.then_some("clients"));
     }
+}
+
+#[test]
+fn a_new_primary_waits_a_while_for_its_mirrors_and_then_compares_at_the_usual_interval() {
+    let mut first = Member::open("a", value_with(3));
+    first.core.options.compare_interval = Duration::from_secs(1);
+    first.core.open_replica.as_mut().unwrap().comparison_timer = ComparisonTimer::default();
+    first.replica.role = Role::Primary;
+    first.replica.is_serving = true;
+    first.replica.is_cloned = true;
+    first.record(&value_with(3));
+
+    let mut rounds = Vec::new();
+    for _ in 0..100 {
+        first.now = first.now.plus(Duration::from_millis(100));
+        for action in first.step(Input::Tick) {
+            if let Action::Replica(ReplicaOrder::LeadRound { id, .. }) = action {
+                rounds.push(first.now.since(Micros(0)));
+                first.step(Input::OrderDone { id, response: Response::Compared(Lsn(1)) });
+            }
+        }
+    }
+
+    let wait = first.core.timeouts.first_streams;
+    assert!(rounds.len() >= 5 && rounds[0] >= wait, "{rounds:?}");
 }
 
 #[test]
