@@ -90,6 +90,13 @@ fn a_new_primary_waits_for_a_distant_mirror_before_it_clones_its_own_state() {
 
 #[test]
 #[ignore = "slow"]
+fn a_primary_that_needs_a_rebuild_during_its_comparison_does_not_have_to_return() {
+    let summary = Runner::new(Suite::Group).run_seeds(109_601_378..109_601_379, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);

@@ -29,6 +29,8 @@ pub(super) struct Clones {
     announced: BTreeMap<Lsn, StateHash>,
     /// How often writers have waited for a slow clone.
     pauses: u64,
+    /// How often a mirror has lacked log that the plan of the run lets its primary drop.
+    lost_mirrors: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -69,14 +71,15 @@ impl GroupSim {
             && members.iter().all(|node| self.build_of(*node) == self.build_of(primary));
 
         let pauses = self.control.clones.pauses;
-        let takeovers = self.stats.takeovers;
+        let faults = |world: &Self| (world.stats.takeovers, world.control.clones.lost_mirrors);
+        let earlier_faults = faults(self);
         self.copy_and_wait(CopyStep::Offer);
         let earlier_round = self.control.clones.latest_round;
         self.copy_and_wait(CopyStep::Comparison);
         // The primary has only just returned, so its mirrors may still be connecting.
         self.copy_and_wait(CopyStep::Offer);
 
-        if can_delegate && self.stats.takeovers == takeovers {
+        if can_delegate && faults(self) == earlier_faults {
             let is_compared = |node: &&usize| {
                 matches!(self.hashing_of(**node), Some(Hashing::Done(it)) if it.at > earlier_round)
                     || self.activity_of(**node) == Activity::Hashing
@@ -100,6 +103,12 @@ impl GroupSim {
 
         self.control.clones.is_slow = false;
         self.converge();
+    }
+
+    /// Without a budget for slots, a mirror that reconnects across the end of a segment needs a
+    /// rebuild, and so is not healthy.
+    pub(super) fn on_base_backup_needed(&mut self) {
+        self.control.clones.lost_mirrors += u64::from(self.plan.core.slots.max_bytes == 0);
     }
 
     pub(super) fn on_copy_answered(

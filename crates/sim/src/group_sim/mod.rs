@@ -326,7 +326,10 @@ impl ControlPlane for Group {
         world.on_node_resumed(node);
     }
 
-    fn on_core_event(world: &mut GroupSim, node: usize, _event: &Event) {
+    fn on_core_event(world: &mut GroupSim, node: usize, event: &Event) {
+        if matches!(event, Event::NeedsBaseBackup { .. }) {
+            world.on_base_backup_needed();
+        }
         world.tell(node, Input::ReplicaChanged);
     }
 }
