@@ -97,6 +97,13 @@ fn a_primary_that_needs_a_rebuild_during_its_comparison_does_not_have_to_return(
 
 #[test]
 #[ignore = "slow"]
+fn no_mirror_misses_the_round_that_decides_which_replica_is_wrong() {
+    let summary = Runner::new(Suite::Group).run_seeds(109_601_768..109_601_769, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
+#[test]
+#[ignore = "slow"]
 fn no_seed_loses_a_commit() {
     let runner = Runner::new(Suite::Shard);
     let summary = runner.run_seeds(0..80, 1);

@@ -303,11 +303,21 @@ impl NodeCore {
             }
             Stage::Hashing { at } => {
                 let build = self.replica().map_or(0, |replica| replica.build);
-                match judge_mirrors(&mirrors, at, build, confirmed, self.majority()) {
-                    Finding::Open => self.wait_for_mirrors(id, stage, &mirrors),
+                let finding = judge_mirrors(&mirrors, at, build, confirmed, self.majority());
+
+                // Unless the mirrors agree, a round of all replicas follows. A mirror that is still
+                // in this round would miss that one, where its vote may be needed.
+                let is_done =
+                    |mirror: &&Description| mirror.state_hash.is_some_and(|it| it.at >= at);
+                let is_over = finding != Finding::Open && mirrors.iter().all(is_done);
+
+                match finding {
                     Finding::Agreed(hash) => self.on_mirrors_agreed(id, purpose, hash),
+                    _ if !is_over && self.expects_progress(id, &stage, &mirrors) => {
+                        self.poll_copy(id, stage);
+                    }
                     Finding::Different => self.on_mirrors_differ(id, purpose),
-                    Finding::OtherBuild => self.copy_here(id),
+                    Finding::Open | Finding::OtherBuild => self.copy_here(id),
                 }
             }
             Stage::BeforeLeaving { at }
@@ -316,7 +326,8 @@ impl NodeCore {
                 self.begin_outgoing_switchover(Urgency::MayStay);
                 self.poll_copy(id, Stage::Leaving { at });
             }
-            _ => self.wait_for_mirrors(id, stage, &mirrors),
+            _ if self.expects_progress(id, &stage, &mirrors) => self.poll_copy(id, stage),
+            _ => self.copy_here(id),
         }
     }
 
@@ -390,15 +401,16 @@ impl NodeCore {
         self.respond(id, Response::Refused("the states of its mirrors differ".to_owned()));
     }
 
-    /// Asks the mirrors again, unless none of them has done anything for too long. So no size of
-    /// the state is too large, and a mirror that hangs does not keep the log from being recycled.
-    fn wait_for_mirrors(&mut self, id: RequestId, stage: Stage, mirrors: &[&Description]) {
+    /// Notes how far the mirrors have come, and returns `false` once none of them has done anything
+    /// for too long. So no size of the state is too large, and a mirror that hangs does not keep the
+    /// log from being recycled.
+    fn expects_progress(&mut self, id: RequestId, stage: &Stage, mirrors: &[&Description]) -> bool {
         let now = self.now;
         let later = self.request_deadline();
         let has_majority = mirrors.len() >= self.majority();
-        let Some(request) = self.copy_request(id) else { return };
+        let Some(request) = self.copy_request(id) else { return false };
 
-        let is_at_work = |mirror: &&Description| match (&stage, mirror.activity) {
+        let is_at_work = |mirror: &&Description| match (stage, mirror.activity) {
             (_, Some(Activity::Hashing)) | (Stage::BeforeLeaving { .. }, Some(Activity::Busy)) => {
                 true
             }
@@ -406,17 +418,14 @@ impl NodeCore {
             _ => false,
         };
         let least_applied = mirrors.iter().map(|mirror| mirror.applied).min().unwrap_or_default();
-        let is_catching_up = matches!(stage, Stage::Hashing { at } if least_applied < at)
+        let is_catching_up = matches!(stage, Stage::Hashing { at } if least_applied < *at)
             && least_applied > request.least_applied;
         request.least_applied = request.least_applied.max(least_applied);
 
         if has_majority && (is_catching_up || mirrors.iter().any(is_at_work)) {
             request.deadline = later;
-        } else if now >= request.deadline {
-            return self.copy_here(id);
         }
-        let pause = request.pause.next();
-        self.sleep(Task::Request(id), pause);
+        now < request.deadline
     }
 
     fn continue_leaving(&mut self, id: RequestId, at: Lsn) {
